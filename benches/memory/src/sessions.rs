@@ -4,7 +4,7 @@ use regent_state::operation::{
     AgentConnected, CommandReport, CreateSession, CreateToken, InitCluster, RegisterAgent,
 };
 use regent_state::record::{
-    AgentFields, Capacity, Labels, SessionOptions, Subject, Tags, TokenFields, WaiterLocation,
+    AgentFields, Capabilities, Capacity, Labels, SessionOptions, Subject, Tags, TokenFields, WaiterLocation,
 };
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Request, State};
 use regent_types::{
@@ -100,7 +100,7 @@ fn start(id: &CommandId, agent: &AgentId, epoch: Epoch) -> [Operation; 3] {
             result: "{}".to_owned(),
             url: None,
             metadata: None,
-            optional: regent_state::operation::OutcomeFields::default(),
+            details: regent_state::operation::OutcomeDetails::default(),
         },
     ]
 }
@@ -117,6 +117,7 @@ fn connect_agent(state: &mut State, admin: &Caller) -> (AgentId, Epoch) {
         allowed_users: None,
         allowed_groups: None,
         metadata: String::new(),
+        capabilities: Capabilities::default(),
         optional: AgentFields::default(),
     };
     apply(state, admin.clone(), Operation::RegisterAgent(register));
@@ -127,6 +128,7 @@ fn connect_agent(state: &mut State, admin: &Caller) -> (AgentId, Epoch) {
         description: String::new(),
         ttl_ms: None,
         login: None,
+        is_permanent: false,
         optional: TokenFields::default(),
     };
     apply(state, admin.clone(), Operation::CreateToken(create));

@@ -19,8 +19,8 @@ use crate::limits::{MAX_AGENTS, cut};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{self, Permission};
 use crate::record::{
-    Agent, AgentFields, Audience, Capacity, Connection, ConnectionFields, HomeState, Labels, Lease,
-    RenewedBy, Scheduling, SessionState, SetByOperator, Subject, Usage, WaiterLocation,
+    Agent, AgentFields, Audience, Capabilities, Capacity, Connection, ConnectionFields, HomeState, Labels,
+    Lease, RenewedBy, Scheduling, SessionState, SetByOperator, Subject, Usage, WaiterLocation,
 };
 use crate::sessions::reported::ReportedSession;
 use crate::sessions::{hosts, sync};
@@ -49,6 +49,7 @@ pub struct RegisterAgent {
     pub allowed_groups: Option<Vec<String>>,
     /// JSON text.
     pub metadata: String,
+    pub capabilities: Capabilities,
     pub optional: AgentFields,
 }
 
@@ -161,6 +162,10 @@ fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
         created_at: txn.now(),
         updated_at: txn.now(),
         changed: txn.revision(),
+        capabilities: Capabilities::default(),
+        problem: None,
+        is_low_on_disk: false,
+        is_shutting_down: false,
         optional: AgentFields::default(),
     }
 }
@@ -191,12 +196,11 @@ fn describe(mut agent: Agent, op: &RegisterAgent, by_operator: bool) -> Agent {
     if takes(false, op.metadata.is_empty()) {
         agent.metadata.clone_from(&op.metadata);
     }
-    if takes(false, op.optional == AgentFields::default()) {
-        // An agent registers before it connects, and its sessions must not move in between.
-        agent.optional = AgentFields {
-            is_shutting_down: agent.optional.is_shutting_down,
-            ..op.optional.clone()
-        };
+    if takes(false, op.capabilities == Capabilities::default()) {
+        agent.capabilities.clone_from(&op.capabilities);
+        // `is_shutting_down` stays: an agent registers before it connects, and its sessions must not move in between.
+        agent.problem = None;
+        agent.is_low_on_disk = false;
     }
     agent
 }
@@ -323,7 +327,7 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
     if let Some(token) = token {
         agent.boot_id.clone_from(&op.boot_id);
         agent.is_silent = false;
-        agent.optional.is_shutting_down = None;
+        agent.is_shutting_down = false;
         agent.leader = Some((op.replica.clone(), token));
         agent.offline_reason.clear();
     }
@@ -568,10 +572,7 @@ pub(crate) fn host_leases_expired(txn: &mut Txn<'_>, expired: &[(AgentId, bool)]
     }
     for (id, has_failed) in expired {
         hosts::complete_stops(txn, id);
-        let is_announced = txn
-            .state()
-            .agent(id)
-            .is_some_and(|agent| agent.is_shutting_down());
+        let is_announced = txn.state().agent(id).is_some_and(|agent| agent.is_shutting_down);
         let may_leave = *has_failed && !is_announced && !txn.state().replacement_is_paused();
         hosts::place_exclusive(txn, id, may_leave);
     }
@@ -621,8 +622,8 @@ pub(crate) fn health(
     is_low_on_disk: bool,
 ) -> Applied {
     let mut agent = find_led_by(txn, id, epoch)?;
-    agent.optional.problem = problem.map(|problem| cut(problem.to_owned()));
-    agent.optional.is_low_on_disk = is_low_on_disk.then_some(true);
+    agent.problem = problem.map(|problem| cut(problem.to_owned()));
+    agent.is_low_on_disk = is_low_on_disk;
     let reason = problem.map_or("it can start sessions again", |_| "it cannot start sessions");
     txn.put_with_reason(EventKind::AgentUpdated, agent, reason);
     Ok(Outcome::Done)
@@ -631,7 +632,7 @@ pub(crate) fn health(
 /// Lets the sessions of an agent wait for the reboot of its machine. Its next leading connection ends that.
 pub(crate) fn shutting_down(txn: &mut Txn<'_>, id: &AgentId, epoch: Epoch) -> Applied {
     let mut agent = find_led_by(txn, id, epoch)?;
-    agent.optional.is_shutting_down = Some(true);
+    agent.is_shutting_down = true;
     txn.put_with_reason(EventKind::AgentUpdated, agent, "its machine is shutting down");
     Ok(Outcome::Done)
 }

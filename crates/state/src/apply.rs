@@ -135,7 +135,7 @@ mod tests {
     use super::*;
     use crate::meta::Leadership;
     use crate::operation::{InitCluster, PutTemplate};
-    use crate::record::{Manifest, Needs, TemplateFields};
+    use crate::record::{Manifest, Needs, TemplateFields, TemplateSettings};
 
     fn init() -> Operation {
         Operation::InitCluster(InitCluster {
@@ -177,6 +177,7 @@ mod tests {
             memory: 1,
             create_only: false,
             if_match: None,
+            settings: TemplateSettings::default(),
             optional: TemplateFields::default(),
         })
     }

@@ -207,8 +207,8 @@ pub(crate) fn assign(
             name: name.to_string(),
         });
     }
-    let is_locked = template.optional.allow_exec == Some(false);
-    let has_new_lock = (home.is_locked, home.optional.lock_id) != (is_locked, template.lock_id());
+    let is_locked = template.settings.forbids_exec;
+    let has_new_lock = (home.is_locked, home.lock_id) != (is_locked, template.lock_id());
     if has_new_lock
         && state
             .saves(&home.id)
@@ -228,12 +228,9 @@ pub(crate) fn assign(
         user_id: Some(owner.id),
         is_locked,
         state: HomeState::Persistent,
-        optional: HomeFields {
-            lock_id: template.lock_id(),
-            lost_owner: None,
-            assignment: Some(txn.revision()),
-            ..home.optional
-        },
+        lock_id: template.lock_id(),
+        lost_owner: None,
+        assignment: txn.revision(),
         ..home
     };
     let home = txn.put_with_reason(EventKind::HomeAssigned, home, &reason);
@@ -265,7 +262,7 @@ pub(crate) fn report(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, homes: &[
     let storage = txn
         .state()
         .require_led_by(agent, epoch)?
-        .optional
+        .capabilities
         .home_storage
         .clone();
     let recorded = txn.state().homes_of_agent(agent);
@@ -292,6 +289,11 @@ pub(crate) fn report(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, homes: &[
             state: HomeState::Unknown,
             created_at: txn.now(),
             changed: Revision(0),
+            lock_id: None,
+            bytes: None,
+            former_name: None,
+            lost_owner: None,
+            assignment: Revision(0),
             optional: HomeFields::default(),
         };
         put(txn, home);
@@ -316,7 +318,7 @@ pub(crate) fn measured(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, id: Hom
         return Ok(Outcome::Stale);
     };
     let mut home = Home::clone(home);
-    home.optional.bytes = Some(bytes);
+    home.bytes = Some(bytes);
     Ok(put(txn, home).into())
 }
 
@@ -326,7 +328,7 @@ pub(crate) fn remove(txn: &mut Txn<'_>, home: Home) -> Arc<Home> {
     remove_saves(txn, &home);
     let state = txn.state();
     let own = home.files.agent().and_then(|id| state.agent(id));
-    let shares_storage = |agent: &&Arc<Agent>| home.storage == agent.optional.home_storage;
+    let shares_storage = |agent: &&Arc<Agent>| home.storage == agent.capabilities.home_storage;
     let others = home
         .storage
         .iter()
@@ -382,9 +384,10 @@ pub(crate) fn continue_deletions(txn: &mut Txn<'_>, agent: &AgentId) {
     let state = txn.state();
     let storage = state
         .agent(agent)
-        .and_then(|agent| agent.optional.home_storage.as_ref());
+        .and_then(|agent| agent.capabilities.home_storage.as_ref());
     let others = storage.into_iter().flat_map(|_| state.agents().values());
-    let others = others.filter(|other| !other.is_online() && other.optional.home_storage.as_ref() == storage);
+    let others =
+        others.filter(|other| !other.is_online() && other.capabilities.home_storage.as_ref() == storage);
     let agents = others.map(|other| &other.id).chain([agent]);
     let homes = agents.flat_map(|agent| state.homes_of_agent(agent));
     let waiting: Vec<_> = homes

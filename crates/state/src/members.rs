@@ -83,6 +83,9 @@ pub(crate) fn admit(txn: &mut Txn<'_>, op: &AdmitMember) -> Applied {
         since: txn.now(),
         removed_at: None,
         changed: txn.revision(),
+        store: None,
+        store_replaced_at: None,
+        leaves_until: None,
         optional: MemberFields::default(),
     };
     Ok(txn.put(EventKind::MemberAdded, member).into())

@@ -30,7 +30,7 @@ use crate::{
 
 pub use crate::agents::{AgentConnected, RegisterAgent};
 pub use crate::cluster::{AuditedRequest, InitCluster};
-pub use crate::commands::delivery::{CommandReport, OutcomeFields};
+pub use crate::commands::delivery::{CommandReport, OutcomeDetails, OutcomeFields};
 pub use crate::commands::requests::CreateCommand;
 pub use crate::homes::saves::reports::{JobResult, ReportJob};
 pub use crate::homes::saves::requests::SaveRequest;
@@ -176,7 +176,7 @@ pub enum Operation {
         url: Option<String>,
         /// New metadata of the session, as JSON text.
         metadata: Option<String>,
-        optional: OutcomeFields,
+        details: OutcomeDetails,
     },
     /// Marks a run of a command as failed by its agent.
     CommandFailed {
@@ -184,7 +184,7 @@ pub enum Operation {
         error: String,
         /// The agent considers a retry useful.
         retryable: bool,
-        optional: OutcomeFields,
+        details: OutcomeDetails,
     },
     /// Handles a command that was not acknowledged or completed in time, or has expired.
     CommandOverdue {
@@ -435,9 +435,7 @@ impl Operation {
             Self::ReportHomes { agent, epoch, homes } => homes::report(txn, agent, *epoch, homes),
             Self::HibernateSession(op) => sessions::requests::hibernate(txn, op),
             Self::WakeSession(op) => sessions::requests::wake(txn, op),
-            Self::RestartSession(op) if op.optional.from_save == Some(true) => {
-                sessions::hosts::continue_from_save(txn, op)
-            }
+            Self::RestartSession(op) if op.from_save => sessions::hosts::continue_from_save(txn, op),
             Self::RestartSession(op) => sessions::requests::restart(txn, op),
             Self::MoveSession(op) => sessions::hosts::begin_move(txn, op),
             Self::HostTimedOut { id, changed } => sessions::hosts::timed_out(txn, id, *changed),
@@ -531,21 +529,21 @@ impl Operation {
                 result,
                 url,
                 metadata,
-                optional,
+                details,
             } => commands::delivery::completed(
                 txn,
                 report,
                 result,
                 url.as_deref(),
                 metadata.as_deref(),
-                optional,
+                details,
             ),
             Self::CommandFailed {
                 report,
                 error,
                 retryable,
-                optional,
-            } => commands::delivery::failed(txn, report, error, *retryable, optional),
+                details,
+            } => commands::delivery::failed(txn, report, error, *retryable, details),
             Self::CommandOverdue { id, changed } => commands::delivery::overdue(txn, id, *changed),
             Self::CancelCommand { id } => commands::requests::cancel(txn, id),
             Self::RetryCommand { id } => commands::requests::retry(txn, id),
@@ -600,7 +598,7 @@ impl Operation {
     pub fn level(&self) -> u32 {
         match self {
             Self::PutTemplate(op) if faults::needs_next_level(&op.name) => LATEST_LEVEL + 1,
-            Self::PutTemplate(op) => op.optional.level(),
+            Self::PutTemplate(op) => op.optional.level().max(op.settings.optional.level()),
             Self::CreateSession(op) => op.options.optional.level(),
             Self::DeleteSession(op)
             | Self::EndSession(op)
@@ -609,8 +607,8 @@ impl Operation {
             | Self::RestartSession(op)
             | Self::MoveSession(op) => op.optional.level(),
             Self::PatchSession(op) => op.optional.level(),
-            Self::CommandCompleted { optional, .. } | Self::CommandFailed { optional, .. } => {
-                optional.level()
+            Self::CommandCompleted { details, .. } | Self::CommandFailed { details, .. } => {
+                details.optional.level()
             }
             Self::ReportSession(op) => op.session.optional.level(),
             Self::AgentConnected(op) => {
@@ -619,7 +617,7 @@ impl Operation {
                     .map(|report| report.optional.level())
                     .fold(FIRST_LEVEL, u32::max)
             }
-            Self::RegisterAgent(op) => op.optional.level(),
+            Self::RegisterAgent(op) => op.optional.level().max(op.capabilities.optional.level()),
             Self::SignIn(op) => op.verified.account.optional.level(),
             Self::PutProvider(provider) => provider.optional.level(),
             Self::CreateUser(op) => op.optional.level().max(op.quota.optional.level()),

@@ -151,7 +151,7 @@ pub(crate) fn exclusion(state: &State, session: &Session, agent: Option<&AgentId
             &Principal::User(name.clone()),
             Permission::UseTemplate(template),
         ),
-        None => session.options.optional.is_restricted != Some(true) || owner.role >= Role::Operator,
+        None => !session.options.is_restricted || owner.role >= Role::Operator,
     };
     if !may_use_template {
         return Some(format!("user {name} may no longer use template {template}"));
@@ -295,7 +295,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::ListSessions(owner) => operator(owner.is_some_and(is_user), "list sessions of other users"),
         P::ReadSession(session) => operator(owns(session), "read sessions of other users"),
         P::OpenSessionPage(session) => {
-            let shared_with = session.options.optional.shared_with.as_ref();
+            let shared_with = session.options.shared_with.as_ref();
             let is_guest = shared_with
                 .zip(user())
                 .is_some_and(|(guests, user)| guests.contains(user));
@@ -342,8 +342,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
             }
             let template = state.template(&home.template);
             let is_open = |template: &Template| {
-                template.optional.allow_exec != Some(false)
-                    && decide(state, who, role, P::UseTemplate(template)).is_ok()
+                !template.settings.forbids_exec && decide(state, who, role, P::UseTemplate(template)).is_ok()
             };
             operator(
                 !home.is_locked && template.is_some_and(|template| is_open(template)),
@@ -408,7 +407,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::ReserveLeaseNames => operator(false, "reserve lease names"),
 
         P::UseTemplate(template) => {
-            let allowed = template.optional.allowed.as_ref();
+            let allowed = template.settings.allowed.as_ref();
             let is_listed = allowed.is_none_or(|allowed| user().is_some_and(|user| allowed.contains(user)));
             operator(is_listed, "use templates that are reserved for others")
         }
@@ -440,11 +439,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::CreatePermanentToken(subject) => {
             operator(false, "create tokens that outlive its own")?;
             // The cluster does not learn that a provider has locked an account.
-            let has_provider = |name| {
-                state
-                    .user(name)
-                    .is_some_and(|user| user.optional.account.is_some())
-            };
+            let has_provider = |name| state.user(name).is_some_and(|user| user.account.is_some());
             only(
                 !matches!(subject, Subject::User(name) if has_provider(name)),
                 &|| {

@@ -67,7 +67,7 @@ impl SignOut {
             .filter(|provider| provider.changed == self.verified_with)?;
         let (user, account) = accounts(state, &self.provider)
             .find(|(_, account)| account.subject == self.subject && account.issuer == provider.issuer)?;
-        (account.optional.rules.is_some() || !user.groups.is_empty()).then_some(user)
+        (account.rules.is_some() || !user.groups.is_empty()).then_some(user)
     }
 }
 
@@ -79,15 +79,9 @@ pub(crate) fn put(txn: &mut Txn<'_>, provider: &IdentityProvider) -> Applied {
         check_limit(txn.state().providers().len(), MAX_PROVIDERS, "identity providers")?;
     }
     let has_moved = old.is_some_and(|old| old.issuer != provider.issuer);
-    let kept: BTreeSet<_> = provider.optional.rules.iter().flatten().collect();
+    let kept: BTreeSet<_> = provider.rules.iter().collect();
     end_access(txn, &provider.name, |account| {
-        has_moved
-            || account
-                .optional
-                .rules
-                .iter()
-                .flatten()
-                .any(|rule| !kept.contains(rule))
+        has_moved || account.rules.iter().flatten().any(|rule| !kept.contains(rule))
     });
     Ok(txn.put(EventKind::ProviderApplied, provider.clone()).into())
 }
@@ -122,9 +116,9 @@ fn end_access(txn: &mut Txn<'_>, provider: &ProviderName, which: impl Fn(&Provid
 /// a rule does not end the sessions on reserved agents.
 fn sign_out(txn: &mut Txn<'_>, mut user: User, reason: &str) {
     tokens::revoke_all(txn, &Subject::User(user.name.clone()), |_| true);
-    if let Some(account) = &mut user.optional.account {
-        account.optional.rules = None;
-        account.optional.granted_role = None;
+    if let Some(account) = &mut user.account {
+        account.rules = None;
+        account.granted_role = None;
     }
     user.role = Role::User;
     crate::users::update(txn, user, reason);
@@ -144,6 +138,7 @@ pub(crate) fn sign_in(txn: &mut Txn<'_>, op: &SignIn) -> Applied {
         description: format!("login through {}", op.verified.account.provider),
         ttl_ms: Some(op.ttl_ms),
         login: Some(String::new()),
+        is_permanent: false,
         optional: TokenFields::default(),
     };
     // First, because it can still reject the operation.
@@ -176,23 +171,21 @@ impl VerifiedAccount {
             )));
         }
         let mut user = self.find_or_prepare(state)?;
-        let old = user
-            .optional
-            .account
-            .take()
-            .map(|old| old.optional)
-            .unwrap_or_default();
+        let mut new = self.account.clone();
+        let old = user.account.take().unwrap_or_else(|| {
+            ProviderAccount::new(new.provider.clone(), new.issuer.clone(), new.subject.clone())
+        });
         if user.quota == old.quota.unwrap_or_default() {
-            user.quota = self.account.optional.quota.unwrap_or_default();
+            user.quota = new.quota.unwrap_or_default();
         }
-        let new = &mut user.optional.account.insert(self.account.clone()).optional;
         let names = old.claimed_name.as_ref().zip(new.claimed_name.as_ref());
         let has_new_name = names.is_some_and(|(old, new)| !old.eq_ignore_ascii_case(new));
-        new.is_renamed = old.is_renamed.or(has_new_name.then_some(true));
+        new.is_renamed = old.is_renamed || has_new_name;
         let rules: BTreeSet<_> = old.rules.into_iter().chain(new.rules.take()).flatten().collect();
         new.rules = Some(Vec::from_iter(rules));
         new.granted_role = Some(self.role);
         new.max_role = old.max_role;
+        user.account = Some(new);
         user.role = policy::limited(self.role, old.max_role);
         user.groups = self.groups.clone();
         Ok(user)
@@ -208,8 +201,7 @@ impl VerifiedAccount {
             (other.subject.is_empty() || other.issuer != own.issuer) && other.link_name() == own.link_name()
         });
         if let Some((user, other)) = namesakes.next() {
-            if other.issuer == own.issuer && other.optional.is_renamed.is_none() && namesakes.next().is_none()
-            {
+            if other.issuer == own.issuer && !other.is_renamed && namesakes.next().is_none() {
                 return Ok(user.clone());
             }
             // A new user would look as if all files were lost.
@@ -230,6 +222,7 @@ impl VerifiedAccount {
             used: Usage::default(),
             created_at: Timestamp(state.now()),
             changed: state.revision(),
+            account: None,
             optional: UserFields::default(),
         })
     }
@@ -243,6 +236,6 @@ fn accounts<'a>(
     let all = state
         .users()
         .values()
-        .filter_map(|user| Some((&**user, user.optional.account.as_ref()?)));
+        .filter_map(|user| Some((&**user, user.account.as_ref()?)));
     all.filter(move |(_, account)| account.provider == *provider)
 }

@@ -229,6 +229,9 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
         since: now,
         removed_at: None,
         changed: txn.revision(),
+        store: None,
+        store_replaced_at: None,
+        leaves_until: None,
         optional: MemberFields::default(),
     };
     txn.put_with_reason(EventKind::MemberAdded, member, REASON);

@@ -175,10 +175,10 @@ impl State {
 
     /// Returns false if the template of a session forbids programs and file copies, or did so when the session was created.
     pub fn allows_exec(&self, session: &Session) -> bool {
-        let current = self
+        let is_forbidden_now = self
             .template(&session.template)
-            .and_then(|template| template.optional.allow_exec);
-        current != Some(false) && session.options.optional.allow_exec != Some(false)
+            .is_some_and(|template| template.settings.forbids_exec);
+        !is_forbidden_now && !session.options.forbids_exec
     }
 
     /// Returns the names of a user's sessions, including ended ones.

@@ -7,7 +7,7 @@ use crate::State;
 use crate::limits::{MAX_ICONS, MAX_MANIFEST, MAX_TEMPLATES};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit, check_revision};
 use crate::policy::Permission;
-use crate::record::{Manifest, Template, TemplateFields};
+use crate::record::{Manifest, Template, TemplateFields, TemplateSettings};
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 use crate::time::Timestamp;
@@ -30,6 +30,7 @@ pub struct PutTemplate {
     pub create_only: bool,
     /// Reject if the template has changed since this revision.
     pub if_match: Option<Revision>,
+    pub settings: TemplateSettings,
     pub optional: TemplateFields,
 }
 
@@ -48,20 +49,20 @@ impl PutTemplate {
             return Err(Rejection::invalid("manifest", message));
         }
         let old = state.template(&self.name);
-        let mut optional = self.optional.clone();
-        if let Some(allowed) = optional.allowed.take() {
+        let mut settings = self.settings.clone();
+        if let Some(allowed) = settings.allowed.take() {
             allowed.check("spec.allowedUsers", "spec.allowedGroups")?;
-            let old = old.and_then(|old| old.optional.allowed.as_ref());
-            optional.allowed = Some(allowed.with_ids(state, old));
+            let old = old.and_then(|old| old.settings.allowed.as_ref());
+            settings.allowed = Some(allowed.with_ids(state, old));
         }
-        let new_lock = (optional.allow_exec == Some(false)).then(|| state.revision());
-        optional.lock_id = old.and_then(|old| old.optional.lock_id).or(new_lock);
+        let new_lock = settings.forbids_exec.then(|| state.revision());
+        let first_lock = old.and_then(|old| old.first_lock).or(new_lock);
         if old.is_none() {
             check_limit(state.templates().len(), MAX_TEMPLATES, "templates")?;
         }
         let others = state.templates().values().filter(|other| other.name != self.name);
-        let icons = others.map(|other| other.optional.icon_bytes());
-        if optional.icon.is_some() && icons.sum::<usize>() + optional.icon_bytes() > MAX_ICONS {
+        let icons = others.map(|other| other.settings.icon_bytes());
+        if settings.icon.is_some() && icons.sum::<usize>() + settings.icon_bytes() > MAX_ICONS {
             return Err(Rejection::QuotaExceeded(format!(
                 "the icons of all templates would have more than {} MiB; use smaller icons, or none",
                 MAX_ICONS >> 20
@@ -76,7 +77,9 @@ impl PutTemplate {
             created_at: old.map_or(now, |old| old.created_at),
             updated_at: now,
             changed: Revision(0),
-            optional,
+            settings,
+            first_lock,
+            optional: self.optional.clone(),
         })
     }
 }

@@ -118,10 +118,9 @@ impl<T: Correct> Correct for Vec<T> {
     }
 }
 
+// `optional_fields!` corrects each of its fields, so types without times need the trait, too.
 impl Correct for ArcStr {}
 impl Correct for String {}
 impl Correct for bool {}
 impl Correct for u32 {}
 impl Correct for u64 {}
-impl Correct for regent_types::AgentId {}
-impl Correct for regent_types::Revision {}

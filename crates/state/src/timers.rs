@@ -235,6 +235,9 @@ impl Search<'_> {
             command: (self.new_command)(),
             reason,
             if_match: Some(session.changed),
+            empty_home: false,
+            id: None,
+            from_save: false,
             optional: RequestFields::default(),
         }
     }

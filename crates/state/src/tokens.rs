@@ -43,6 +43,8 @@ pub struct CreateToken {
     /// For a login: the password hash against which the node has checked the password. Rejected if the user's hash has
     /// changed since.
     pub login: Option<String>,
+    /// See [`ApiToken::is_permanent`].
+    pub is_permanent: bool,
     pub optional: TokenFields,
 }
 
@@ -79,6 +81,7 @@ fn admin_token(
         made_by: None,
         created_at: txn.now(),
         expires_at: None,
+        is_permanent: false,
         optional: TokenFields::default(),
     }
 }
@@ -94,7 +97,7 @@ pub(crate) fn recover_admin(txn: &mut Txn<'_>, id: &TokenId, hash: [u8; 32]) -> 
     let admins = state
         .users()
         .values()
-        .filter(|user| user.role == Role::Admin && user.optional.account.is_none());
+        .filter(|user| user.role == Role::Admin && user.account.is_none());
     let admin = admins.min_by_key(|user| user.id).map(|user| user.name.clone());
     let admin = admin.ok_or_else(|| Rejection::WrongState("the cluster has no local admin".to_owned()))?;
     let reason = "made by `regent cluster admin-token`";
@@ -151,6 +154,7 @@ pub(crate) fn insert(txn: &mut Txn<'_>, op: &CreateToken) -> Applied {
         made_by: parent.map(|parent| parent.id.clone()),
         created_at: now,
         expires_at: own_end.into_iter().chain(parent_end).min(),
+        is_permanent: op.is_permanent,
         optional: op.optional.clone(),
     };
     Ok(txn.put(EventKind::TokenCreated, token).into())
@@ -159,7 +163,7 @@ pub(crate) fn insert(txn: &mut Txn<'_>, op: &CreateToken) -> Applied {
 /// Returns the token that limits the lifetime of a new one. Tokens of agents and join tokens have none, because machines
 /// outlive the login of the operator who sets them up.
 fn parent_of(txn: &Txn<'_>, op: &CreateToken) -> Option<Arc<ApiToken>> {
-    if !matches!(op.subject, Subject::User(_)) || op.optional.is_permanent == Some(true) {
+    if !matches!(op.subject, Subject::User(_)) || op.is_permanent {
         return None;
     }
     txn.state().token(&txn.actor.client()?.token).cloned()
@@ -183,12 +187,12 @@ fn may_create(txn: &Txn<'_>, op: &CreateToken) -> Result<(), Rejection> {
         ));
     }
     txn.authorize(Permission::CreateToken(&op.subject))?;
-    if op.optional.is_permanent == Some(true) {
+    if op.is_permanent {
         txn.authorize(Permission::CreatePermanentToken(&op.subject))?;
     }
     match &op.subject {
         Subject::User(name) => {
-            let has_provider = txn.state().require::<User>(name)?.optional.account.is_some();
+            let has_provider = txn.state().require::<User>(name)?.account.is_some();
             let expires =
                 op.ttl_ms.is_some() || parent_of(txn, op).is_some_and(|parent| parent.expires_at.is_some());
             if has_provider && !expires {

@@ -54,6 +54,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateUser) -> Applied {
         used: Usage::default(),
         created_at: txn.now(),
         changed: txn.revision(),
+        account: None,
         optional: op.optional.clone(),
     };
     Ok(txn.put(EventKind::UserCreated, user).into())
@@ -91,7 +92,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &UserName) -> Applied {
 pub(crate) fn set_password(txn: &mut Txn<'_>, name: &UserName, hash: &str, revoke_tokens: bool) -> Applied {
     txn.authorize(Permission::SetPassword(name))?;
     let mut user = find(txn, name)?;
-    if let Some(account) = &user.optional.account {
+    if let Some(account) = &user.account {
         let message = format!(
             "user {name} signs in through {} and has no password",
             account.provider
@@ -122,8 +123,8 @@ pub(crate) fn set_role(txn: &mut Txn<'_>, name: &UserName, role: Role) -> Applie
     check_role(role)?;
     let mut user = find(txn, name)?;
     let granted = user.granted_role();
-    if let Some(account) = &mut user.optional.account {
-        let had_maximum = account.optional.max_role.replace(role).is_some();
+    if let Some(account) = &mut user.account {
+        let had_maximum = account.max_role.replace(role).is_some();
         if !had_maximum && !policy::includes(granted, role) {
             return Err(set_by(account, name));
         }
@@ -146,7 +147,7 @@ pub(crate) fn set_groups(txn: &mut Txn<'_>, name: &UserName, groups: &BTreeSet<S
     }
     let user = find(txn, name)?;
     let groups = groups.clone();
-    if let Some(account) = &user.optional.account {
+    if let Some(account) = &user.account {
         return Err(set_by(account, name));
     }
     Ok(update(txn, User { groups, ..user }, "").into())
@@ -191,9 +192,8 @@ fn check_role(role: Role) -> Result<(), Rejection> {
 
 /// Rejects the removal of the last admin. Those of identity providers do not count, because a sign-in can change their role.
 pub(crate) fn require_other_admin(state: &State, user: &User) -> Result<(), Rejection> {
-    let is_other = |other: &Arc<User>| {
-        other.role == Role::Admin && other.name != user.name && other.optional.account.is_none()
-    };
+    let is_other =
+        |other: &Arc<User>| other.role == Role::Admin && other.name != user.name && other.account.is_none();
     if user.role == Role::Admin && !state.users().values().any(is_other) {
         return Err(Rejection::WrongState(format!(
             "user {} is the last admin; create another one first",

@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 
 use regent_state::operation::{AgentConnected, CreateCommand, CreateSession, InitCluster, RegisterAgent};
-use regent_state::record::{Action, AgentFields, Capacity, CapacityFields, SessionOptions, WaiterLocation};
+use regent_state::record::{
+    Action, AgentFields, Capabilities, Capacity, CapacityFields, SessionOptions, WaiterLocation,
+};
 use regent_state::{
     Caller, Leadership, Meta, Operation, Request, State, StateDecoder, decode_applied, encode_applied,
 };
@@ -138,6 +140,7 @@ fn requests() -> Vec<Request> {
         allowed_users: None,
         allowed_groups: None,
         metadata: String::new(),
+        capabilities: Capabilities::default(),
         optional: AgentFields::default(),
     };
     let connected = AgentConnected {

@@ -15,7 +15,7 @@ use openraft::raft::{
 use openraft::storage::RaftLogStorage;
 use openraft::testing::log::{StoreBuilder, Suite};
 use regent_state::operation::{InitCluster, PutTemplate};
-use regent_state::record::{Manifest, Needs, TemplateFields};
+use regent_state::record::{Manifest, Needs, TemplateFields, TemplateSettings};
 use regent_state::{Caller, Operation, decode_applied};
 use regent_types::{ClusterId, TemplateName, UserName};
 use tempfile::TempDir;
@@ -102,6 +102,7 @@ pub(crate) fn request(number: u64, len: usize) -> Request {
             memory: 1 << 20,
             create_only: false,
             if_match: None,
+            settings: TemplateSettings::default(),
             optional: TemplateFields::default(),
         }),
     }

@@ -8,7 +8,7 @@ use regent_raft::{
     Alarm, CallError, Health, Options, ProposeError, ReadError, Role, SnapshotPolicy, Storage,
 };
 use regent_state::operation::PutTemplate;
-use regent_state::record::{Manifest, Needs, TemplateFields};
+use regent_state::record::{Manifest, Needs, TemplateFields, TemplateSettings};
 use regent_state::{Operation, Request};
 use regent_types::{NodeId, TemplateName};
 use tokio::time::{Instant, sleep};
@@ -363,6 +363,7 @@ async fn diverged_node_stops_serving() -> Test {
         memory: 1,
         create_only: false,
         if_match: None,
+        settings: TemplateSettings::default(),
         optional: TemplateFields::default(),
     });
     let request = Request {

@@ -157,14 +157,13 @@ pub(crate) fn quota(field: &str, quota: &auth::Quota) -> Result<Quota> {
             0,
             MAX_MEMORY,
         )?,
-        optional: QuotaFields {
-            disk: amount(
-                &format!("{field}disk"),
-                quota.disk.map(|disk| disk.0),
-                0,
-                MAX_MEMORY,
-            )?,
-        },
+        disk: amount(
+            &format!("{field}disk"),
+            quota.disk.map(|disk| disk.0),
+            0,
+            MAX_MEMORY,
+        )?,
+        optional: QuotaFields::default(),
     })
 }
 

@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 
 use regent_state::operation::{Campaign, CreateCommand, InitCluster, RegisterAgent};
-use regent_state::record::{Action, AgentFields, Capacity, CapacityFields, CommandState, WaiterLocation};
+use regent_state::record::{
+    Action, AgentFields, Capabilities, Capacity, CapacityFields, CommandState, WaiterLocation,
+};
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Rejection, Request, State};
 use regent_types::frame::{MAX_FRAME, ServerFrame};
 use regent_types::{AgentId, ClusterId, CommandId, NodeId, ReplicaName, Revision, Time, TokenId, UserName};
@@ -110,6 +112,7 @@ impl FuzzCluster {
             allowed_users: None,
             allowed_groups: None,
             metadata: "{}".to_owned(),
+            capabilities: Capabilities::default(),
             optional: AgentFields::default(),
         };
         cluster

@@ -71,7 +71,7 @@ fn without_socket(
 mod tests {
     use super::*;
     use regent_state::operation::{AgentConnected, InitCluster, RegisterAgent};
-    use regent_state::record::{AgentFields, Capacity, WaiterLocation};
+    use regent_state::record::{AgentFields, Capabilities, Capacity, WaiterLocation};
     use regent_state::{Caller, Leadership, Meta, Request};
     use regent_types::{ClusterId, CommandId, Revision, TokenId, UserName};
 
@@ -114,6 +114,7 @@ mod tests {
                 allowed_users: None,
                 allowed_groups: None,
                 metadata: "{}".to_owned(),
+                capabilities: Capabilities::default(),
                 optional: AgentFields::default(),
             }),
         );

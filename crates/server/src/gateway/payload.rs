@@ -70,7 +70,7 @@ fn start(
     let create_home = command.payload == Payload::CreateHome(home_id);
     let assignment = state
         .home(&home_id)
-        .map(|home| home.assignment())
+        .map(|home| home.assignment)
         .unwrap_or_default();
     StartSession {
         target,
@@ -80,7 +80,7 @@ fn start(
         template_manifest: manifest.into(),
         memory,
         cpu,
-        disk: session.options.optional.disk.map(Memory),
+        disk: session.options.disk.map(Memory),
         automatic_restart: session.history().restarts_in_a_row > 0,
         home_id,
         create_home,

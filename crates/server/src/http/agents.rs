@@ -99,7 +99,8 @@ pub(super) async fn register(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
     let operation = RegisterAgent {
         capacity: validate::capacity(&body.capacity)?,
         metadata: validate::json("metadata", &body.metadata)?,
-        optional: capabilities(body.capabilities.unwrap_or_default()),
+        capabilities: capabilities(body.capabilities.unwrap_or_default()),
+        optional: record::AgentFields::default(),
         id: body.agent_id,
         platform: body.platform,
         region: body.region,
@@ -264,6 +265,7 @@ pub(super) async fn token(
         subject: Subject::Agent(id),
         ttl_ms: None,
         login: None,
+        is_permanent: false,
         optional: TokenFields::default(),
     };
     let token_hash = ids::secret_hash(&crate::auth::caller::bearer_token(request.headers())?);
@@ -448,14 +450,14 @@ pub(super) fn view(record: &record::Agent, state: &regent_state::State) -> api::
 }
 
 pub(super) fn isolation(record: &record::Agent) -> Option<api::Isolation> {
-    record.optional.isolation.map(|isolation| match isolation {
+    record.capabilities.isolation.map(|isolation| match isolation {
         record::Isolation::None => api::Isolation::None,
         record::Isolation::Sandbox => api::Isolation::Sandbox,
         record::Isolation::Container => api::Isolation::Container,
     })
 }
 
-fn capabilities(reported: api::Capabilities) -> record::AgentFields {
+fn capabilities(reported: api::Capabilities) -> record::Capabilities {
     let kind = |kind| match kind {
         api::TemplateKind::Command => Some(record::TemplateKind::Command),
         api::TemplateKind::Image => Some(record::TemplateKind::Image),
@@ -463,10 +465,7 @@ fn capabilities(reported: api::Capabilities) -> record::AgentFields {
         api::TemplateKind::Pod => Some(record::TemplateKind::Pod),
         api::TemplateKind::Unknown => None,
     };
-    record::AgentFields {
-        is_low_on_disk: None,
-        is_shutting_down: None,
-        problem: None,
+    record::Capabilities {
         isolation: reported.isolation.and_then(|isolation| match isolation {
             api::Isolation::None => Some(record::Isolation::None),
             api::Isolation::Sandbox => Some(record::Isolation::Sandbox),
@@ -479,5 +478,6 @@ fn capabilities(reported: api::Capabilities) -> record::AgentFields {
         host_timeout: reported.host_timeout.map(HumanDuration::millis),
         home_storage: reported.home_storage,
         machine: reported.saves_on.map(regent_state::limits::cut),
+        optional: record::CapabilityFields::default(),
     }
 }

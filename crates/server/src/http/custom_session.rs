@@ -64,9 +64,9 @@ impl Customization {
         self.name.as_ref()
     }
 
-    /// Returns the names of the chosen variables, or `None` if there are none.
-    pub(super) fn variable_names(&self) -> Option<Vec<String>> {
-        (!self.env.is_empty()).then(|| self.env.iter().map(|variable| variable.name.clone()).collect())
+    /// Returns the names of the chosen variables.
+    pub(super) fn variable_names(&self) -> Vec<String> {
+        self.env.iter().map(|variable| variable.name.clone()).collect()
     }
 
     /// Returns the changed manifest with the revision of its template, or `None` if the program is not changed.
@@ -79,7 +79,7 @@ impl Customization {
         let is_plain =
             self.image.is_none() && self.args.is_none() && self.env.is_empty() && self.parameters.is_empty();
         // If this node has an outdated template, the cluster rejects the session, and the caller retries.
-        let has_parameters = |template: &Arc<Template>| template.optional.has_parameters == Some(true);
+        let has_parameters = |template: &Arc<Template>| template.settings.has_parameters;
         if is_plain
             && !is_retry
             && !request
@@ -187,8 +187,7 @@ fn check_choice(request: &WriteRequest, spec: &ManifestSpec, image: &str) -> std
         );
     }
     let closed = view.state.templates().values().filter(|template| {
-        template.optional.allow_exec == Some(false)
-            || !caller.may(&view.state, Permission::UseTemplate(template))
+        template.settings.forbids_exec || !caller.may(&view.state, Permission::UseTemplate(template))
     });
     let mut images = closed.filter_map(|template| {
         serde_json::from_str::<Manifest>(&template.manifest.text)

@@ -226,10 +226,7 @@ pub(super) fn view_in(state: &State, home: &record::Home) -> api::Home {
         saves: saves
             .map(|saves| super::save_status::view(saves, Some(state)))
             .unwrap_or_default(),
-        bytes: home
-            .optional
-            .bytes
-            .or_else(|| Some(saves?.history.latest.as_ref()?.bytes)),
+        bytes: home.bytes.or_else(|| Some(saves?.history.latest.as_ref()?.bytes)),
         session: state.session_in(home).map(|session| session.name.clone()),
         ..view(home)
     }
@@ -253,7 +250,7 @@ pub(super) fn view(home: &record::Home) -> api::Home {
         agent_id: home.files.agent().cloned(),
         storage: home.storage.clone(),
         session: None,
-        bytes: home.optional.bytes,
+        bytes: home.bytes,
         created_at: home.created_at.into(),
         saves: api::HomeSaves::default(),
     }

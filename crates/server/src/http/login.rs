@@ -79,6 +79,7 @@ pub(super) async fn login(
         ttl_ms: Some(LOGIN_TTL_MS),
         // Applying the operation fails if the password was changed since it was verified.
         login: Some(hash),
+        is_permanent: false,
         optional: TokenFields::default(),
     };
     let done = match Committed::from_proposal(app.propose_own(Operation::CreateToken(operation)).await?) {

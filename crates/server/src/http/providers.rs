@@ -78,21 +78,19 @@ pub(super) async fn put(
     let mut spec: api::ProviderSpec = request.json()?;
     check(&spec)?;
     let client_secret = spec.client_secret.take().map(ClientSecret);
-    let optional = ProviderFields {
-        rules: Some(
-            (0..spec.rules.len())
-                .map(|index| rule_hash(&spec, index))
-                .collect(),
-        ),
-        device_client_secret: spec.device_client_secret.take().map(ClientSecret),
-    };
+    let rules = (0..spec.rules.len())
+        .map(|index| rule_hash(&spec, index))
+        .collect();
+    let device_client_secret = spec.device_client_secret.take().map(ClientSecret);
     let record = record::IdentityProvider {
         name,
         settings: serde_json::json!(spec).to_string(),
         issuer: spec.issuer,
         client_secret,
         changed: Revision(0),
-        optional,
+        device_client_secret,
+        rules,
+        optional: ProviderFields::default(),
     };
     let done = request.propose(Operation::PutProvider(record)).await?;
     let body = view(done.record::<record::IdentityProvider>()?)?;
@@ -222,7 +220,7 @@ pub(super) fn view(record: &record::IdentityProvider) -> Result<api::IdentityPro
         name: record.name.clone(),
         spec: settings(record)?,
         has_client_secret: record.client_secret.is_some(),
-        has_device_client_secret: record.optional.device_client_secret.is_some(),
+        has_device_client_secret: record.device_client_secret.is_some(),
     })
 }
 

@@ -113,7 +113,7 @@ fn change(before: Option<&Session>, after: &Session, kind: EventKind) -> Option<
     let settings = |s: &Session| (s.options.idle_timeout, s.options.max_duration, s.tags.clone());
     if (&before.agent, before.message()) != (&after.agent, after.message()) {
         Some(state_of(Some(before), after))
-    } else if before.options.optional.shared_with != after.options.optional.shared_with {
+    } else if before.options.shared_with != after.options.shared_with {
         Some("sharing changed".to_owned())
     } else {
         (settings(before) != settings(after)).then(|| "tags or time limits changed".to_owned())
@@ -179,6 +179,9 @@ mod tests {
             created_at: Timestamp(1),
             updated_at: Timestamp(9),
             changed: Revision(1),
+            history: None,
+            is_deleted: false,
+            drain_deadline: None,
             optional: SessionFields::default(),
         }
     }

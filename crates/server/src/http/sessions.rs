@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::operation::{CreateSession, PatchFields, PatchSession, RequestFields, SessionOperation};
-use regent_state::record::{self, OptionFields, Placement, PlacementFields, SessionOptions};
+use regent_state::record::{self, Placement, PlacementFields, SessionOptions};
 use regent_state::{
     ENDED_RETENTION_MS, Operation, Outcome, Permission, RecordKind, Rejection, SessionFilter, State,
 };
@@ -250,15 +250,13 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
                 labels: body.placement.labels,
                 optional: PlacementFields::default(),
             },
-            optional: OptionFields {
-                restart: body.restart.map(stored_restart),
-                on_host_lost: body.on_host_lost.map(stored_on_host_lost),
-                home: body.home,
-                exclusive: body.exclusive,
-                disk: validate::disk("resources", &body.resources)?,
-                own_env: custom.variable_names(),
-                ..OptionFields::default()
-            },
+            restart: body.restart.map(stored_restart),
+            on_host_lost: body.on_host_lost.map(stored_on_host_lost),
+            home: body.home,
+            exclusive: body.exclusive,
+            disk: validate::disk("resources", &body.resources)?,
+            own_env: custom.variable_names(),
+            ..SessionOptions::default()
         },
         queue: body.when_full == WhenFull::Queue,
     };
@@ -394,8 +392,8 @@ pub(super) async fn restart(
         return Err(ApiError::field("fromSave", "cannot be combined with emptyHome"));
     }
     let restart = |mut action: SessionOperation| {
-        action.optional.empty_home = body.empty_home.then_some(true);
-        action.optional.from_save = body.from_save.then_some(true);
+        action.empty_home = body.empty_home;
+        action.from_save = body.from_save;
         Operation::RestartSession(action)
     };
     await_confirmed_end(&request.app, &name.0).await;
@@ -441,10 +439,10 @@ async fn propose_action(
         command: ids::command_id(),
         reason: String::new(),
         if_match: None,
-        optional: RequestFields {
-            id,
-            ..RequestFields::default()
-        },
+        id,
+        empty_home: false,
+        from_save: false,
+        optional: RequestFields::default(),
     };
     let done = request.propose(operation(action)).await?;
     let Outcome::SessionAction { session, command } = &done.outcome else {
@@ -600,7 +598,7 @@ pub(super) fn session_reply(app: &AppState, status: StatusCode, done: &Committed
 pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api::Session {
     let state = record.state.kind();
     let history = record.history();
-    let (users, groups) = names(record.options.optional.shared_with.as_ref());
+    let (users, groups) = names(record.options.shared_with.as_ref());
     let files_left_at = if record.has_temporary_files() {
         record.state.ended_at()
     } else {
@@ -620,13 +618,12 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         resources: api::Resources {
             memory: Some(Memory(record.memory)),
             cpu: Some(Cpu(record.cpu)),
-            disk: record.options.optional.disk.map(Memory),
+            disk: record.options.disk.map(Memory),
         },
         persistent_home: record.options.has_persistent_home(),
-        home: record.options.optional.home.clone(),
-        deleted: record.is_deleted(),
+        home: record.options.home.clone(),
+        deleted: record.is_deleted,
         drain_deadline: record
-            .optional
             .drain_deadline
             .filter(|_| !record.state.is_ending())
             .map(Time::from),
@@ -644,7 +641,7 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         ports: Vec::new(),
         metadata: session_metadata(record),
         generation: record.generation.into(),
-        restart: match record.options.optional.restart {
+        restart: match record.options.restart {
             None | Some(record::RestartPolicy::Never) => api::RestartPolicy::Never,
             Some(record::RestartPolicy::OnFailure) => api::RestartPolicy::OnFailure,
             Some(record::RestartPolicy::Always) => api::RestartPolicy::Always,
@@ -652,7 +649,7 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         restarts: history.restarts,
         on_host_lost: if record.options.is_movable() {
             api::HostLostPolicy::Replace
-        } else if record.options.optional.on_host_lost == Some(record::HostLostPolicy::Restore) {
+        } else if record.options.on_host_lost == Some(record::HostLostPolicy::Restore) {
             api::HostLostPolicy::Restore
         } else {
             api::HostLostPolicy::Wait
@@ -800,7 +797,7 @@ fn program(record: &record::Session) -> api::SessionProgram {
     // Validated when the template was created.
     let manifest = serde_json::from_str::<Manifest>(&record.manifest.text);
     let spec = manifest.map(|manifest| manifest.spec).unwrap_or_default();
-    let own = record.options.optional.own_env.as_deref().unwrap_or_default();
+    let own = &record.options.own_env;
     api::SessionProgram {
         image: spec.base_image,
         command: spec.command,

@@ -82,7 +82,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
     let key = |template: &&Arc<record::Template>| template.name.to_string();
     let mut bytes = 0;
     let fitting = page.take(records, key).0.into_iter().take_while(|template| {
-        bytes += template.manifest.text.len() + template.optional.icon_bytes();
+        bytes += template.manifest.text.len() + template.settings.icon_bytes();
         bytes <= MAX_PAGE_BYTES
     });
     let page = page.shortened(fitting.count());
@@ -206,21 +206,22 @@ async fn put_manifest(
         memory: memory.unwrap_or(DEFAULT_MEMORY),
         create_only,
         if_match,
-        optional: record::TemplateFields {
-            lock_id: None,
-            has_parameters: (!spec.parameters.is_empty()).then_some(true),
+        settings: record::TemplateSettings {
+            has_parameters: !spec.parameters.is_empty(),
             disk: validate::disk("spec.defaultResources", &spec.default_resources)?,
-            persistent_home: spec.persistent_home,
+            persistent_home: spec.persistent_home == Some(true),
             idle_timeout: validate::span("spec.idleTimeout", spec.idle_timeout)?,
             restart: spec.restart.map(stored_restart),
             max_restarts: spec.max_restarts,
             on_host_lost: spec.on_host_lost.map(stored_on_host_lost),
-            exclusive: spec.exclusive,
+            exclusive: spec.exclusive == Some(true),
             allowed: Audience::new(spec.allowed_users.clone(), spec.allowed_groups.clone()).non_empty(),
-            allow_exec: spec.allow_exec,
+            forbids_exec: spec.allow_exec == Some(false),
             saves: save_rules(spec)?.map(Box::new),
             icon: icon.map(Into::into),
+            optional: record::TemplateSettingFields::default(),
         },
+        optional: record::TemplateFields::default(),
     };
     let body = |template: &record::Template| {
         let body = view(template, true).map(|view| api::Template { warnings, ..view });
@@ -555,7 +556,7 @@ pub(super) fn check_text(field: &str, text: &str) -> Result<()> {
 /// Converts a template. Returns `None` if the stored manifest cannot be parsed, which validation prevents.
 pub(super) fn view(record: &record::Template, shows_secrets: bool) -> Option<api::Template> {
     let mut manifest: Manifest = serde_json::from_str(&record.manifest.text).ok()?;
-    manifest.spec.icon = record.optional.icon.as_deref().unwrap_or_default().into();
+    manifest.spec.icon = record.settings.icon.as_deref().unwrap_or_default().into();
     if !shows_secrets {
         manifest.spec.pod_template.clear();
         for variable in &mut manifest.spec.env {

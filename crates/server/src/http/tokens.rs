@@ -122,9 +122,8 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
         description: body.description,
         ttl_ms,
         login: None,
-        optional: TokenFields {
-            is_permanent: body.permanent.then_some(true),
-        },
+        is_permanent: body.permanent,
+        optional: TokenFields::default(),
     };
     let done = request.propose(Operation::CreateToken(operation)).await?;
     created_reply(&request.app, &done, secret)

@@ -219,7 +219,7 @@ fn check_password(password: &str) -> Result<()> {
 
 /// Converts a user, without the password hash.
 pub(super) fn view(record: &record::User) -> api::User {
-    let account = record.optional.account.as_ref();
+    let account = record.account.as_ref();
     api::User {
         username: record.name.clone(),
         id: record.id,
@@ -228,15 +228,15 @@ pub(super) fn view(record: &record::User) -> api::User {
         provider: account.map(|account| account.provider.clone()),
         subject: account.map(|account| account.subject.clone()),
         max_role: account
-            .and_then(|account| account.optional.max_role)
+            .and_then(|account| account.max_role)
             .filter(|max| *max != Role::Admin)
             .map(|max| max.as_str().to_owned()),
-        display_name: account.and_then(|account| account.optional.display_name.clone()),
+        display_name: account.and_then(|account| account.display_name.clone()),
         quota: api::Quota {
             sessions: record.quota.sessions,
             cpu: record.quota.cpu.map(Cpu),
             memory: record.quota.memory.map(Memory),
-            disk: record.quota.optional.disk.map(Memory),
+            disk: record.quota.disk.map(Memory),
         },
         used: allocated(record.used),
         created_at: record.created_at.into(),

@@ -158,7 +158,6 @@ impl StreamBroker {
                 return self.open_start(&next).await;
             } else if session
                 .options
-                .optional
                 .restart
                 .is_some_and(|policy| policy != RestartPolicy::Never)
             {

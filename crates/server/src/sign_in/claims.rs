@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use regent_state::State;
 use regent_state::limits::MAX_GROUP_NAME;
 use regent_state::operation::{NameClaim, SignOut, VerifiedAccount};
-use regent_state::record::{AccountFields, ProviderAccount};
+use regent_state::record::ProviderAccount;
 use regent_types::UserName;
 use regent_types::provider::ProviderSpec;
 use serde_json::{Value, json};
@@ -77,24 +77,17 @@ pub(crate) fn account(state: &State, source: &Provider, claims: &Value) -> Resul
     }
     let rule = &spec.rules[index];
     let name = required(&spec.user_claim)?;
-    let optional = AccountFields {
-        display_name: claims["name"]
-            .as_str()
-            .and_then(display_name)
-            .or_else(|| display_name(&name)),
-        claimed_name: Some(name.clone()),
-        rules: Some(vec![rule_hash(spec, index)]),
-        granted_role: None,
-        max_role: None,
-        is_renamed: None,
-        quota: rule.quota.map(|quota| validate::quota("", &quota)).transpose()?,
-    };
+    let quota = rule.quota.map(|quota| validate::quota("", &quota)).transpose()?;
     Ok(VerifiedAccount {
         account: ProviderAccount {
-            provider: provider.clone(),
-            issuer: spec.issuer.clone(),
-            subject: required("sub")?,
-            optional,
+            claimed_name: Some(name.clone()),
+            display_name: claims["name"]
+                .as_str()
+                .and_then(display_name)
+                .or_else(|| display_name(&name)),
+            quota,
+            rules: Some(vec![rule_hash(spec, index)]),
+            ..ProviderAccount::new(provider.clone(), spec.issuer.clone(), required("sub")?)
         },
         verified_with: source.changed,
         name: name_claim(state, source, &name)?,

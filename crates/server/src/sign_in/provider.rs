@@ -40,11 +40,7 @@ impl Provider {
     pub(super) fn new(record: &IdentityProvider) -> Result<Self> {
         let mut spec = settings(record)?;
         spec.client_secret = record.client_secret.as_ref().map(|secret| secret.0.clone());
-        spec.device_client_secret = record
-            .optional
-            .device_client_secret
-            .clone()
-            .map(|secret| secret.0);
+        spec.device_client_secret = record.device_client_secret.clone().map(|secret| secret.0);
         let tls = match &spec.ca {
             Some(pem) => Trust::from_pem(pem),
             // Without a trust store, only providers that need no HTTPS work.

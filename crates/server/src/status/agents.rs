@@ -46,7 +46,7 @@ fn offline(state: &State, agent: &Agent) -> Option<Finding> {
     if agent.is_online() || !is_expected {
         return None;
     }
-    let cause = if agent.is_shutting_down() {
+    let cause = if agent.is_shutting_down {
         "its machine was shut down"
     } else {
         &agent.offline_reason
@@ -70,7 +70,7 @@ fn offline(state: &State, agent: &Agent) -> Option<Finding> {
         );
     }
     Some(Finding {
-        is_announced: agent.is_shutting_down(),
+        is_announced: agent.is_shutting_down,
         ..Finding::new(ProblemCode::AgentOffline, &agent.id, message)
     })
 }
@@ -93,7 +93,7 @@ fn unhealthy(state: &State, agent: &Agent) -> Option<Finding> {
         return Some(Finding::new(ProblemCode::AgentUnhealthy, &agent.id, message));
     }
     let halted = state.sessions_of_agent(&agent.id).filter(|session| {
-        session.state.is_final() && !session.is_deleted() && session.history().exit == Some(Exit::OutOfDisk)
+        session.state.is_final() && !session.is_deleted && session.history().exit == Some(Exit::OutOfDisk)
     });
     let names: Vec<_> = halted
         .take(MAX_NAMED)
@@ -133,7 +133,7 @@ fn unfinished_drain(agent: &Agent, now: u64) -> Option<Finding> {
 }
 
 fn shared_without_isolation(state: &State, agent: &Agent) -> Option<Finding> {
-    if agent.optional.isolation != Some(Isolation::None) || agent.allocated.sessions < 2 {
+    if agent.capabilities.isolation != Some(Isolation::None) || agent.allocated.sessions < 2 {
         return None;
     }
     let mut live = state

@@ -130,9 +130,9 @@ fn absence(app: &AppState, state: &State, member: &MemberStatus) -> Option<Findi
     let cause = member.connection_error.as_deref().unwrap_or("it does not answer");
     // The agent of a machine announces its shutdown, also for the node beside it.
     let machine = app.node_info().last_machine_of(*id);
-    let mut leaving = state.agents().values().filter(|agent| agent.is_shutting_down());
+    let mut leaving = state.agents().values().filter(|agent| agent.is_shutting_down);
     Some(Finding {
-        is_announced: machine.is_some() && leaving.any(|agent| agent.optional.machine == machine),
+        is_announced: machine.is_some() && leaving.any(|agent| agent.capabilities.machine == machine),
         ..Finding::new(
             ProblemCode::NodeUnreachable,
             id,
@@ -161,7 +161,7 @@ fn change_of_membership(state: &State, member: &MemberStatus, now: u64) -> Optio
             format!("node {id} is being removed"),
         ));
     }
-    if record.optional.leaves_until.is_some_and(|until| now < until.0) {
+    if record.leaves_until.is_some_and(|until| now < until.0) {
         let remaining = state.repositories_to_move(id, now);
         let message = format!(
             "node {id} is being removed: other stores are copying or checking {remaining} of its repositories"

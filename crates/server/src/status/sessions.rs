@@ -80,7 +80,7 @@ fn waiting(state: &State, code: ProblemCode, is_selected: impl Fn(&Session) -> b
         let reason = current.as_deref().unwrap_or(&session.reason);
         let previous = session.host_grant().and_then(|grant| state.agent(&grant.agent));
         found.push(Finding {
-            is_announced: previous.is_some_and(|agent| agent.is_shutting_down()),
+            is_announced: previous.is_some_and(|agent| agent.is_shutting_down),
             ..finding(code, session, &format!("has no agent: {reason}"))
         });
     }

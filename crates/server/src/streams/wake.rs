@@ -74,6 +74,9 @@ pub(crate) async fn wake(app: &AppState, caller: &AuthenticatedCaller, session: 
             "visited".to_owned()
         },
         if_match: Some(session.changed),
+        empty_home: false,
+        id: None,
+        from_save: false,
         optional: RequestFields::default(),
     });
     let request = Request {
@@ -154,7 +157,7 @@ pub(crate) fn ended(app: &AppState, session: &Session) -> ApiError {
         .max_duration
         .map(|limit| session.created_at.plus(limit));
     let detail = match (&session.state, session.agent.as_ref()) {
-        _ if session.is_deleted() => state,
+        _ if session.is_deleted => state,
         _ if expires_at.is_some_and(|at| at.0 <= app.node().cluster_now()) => {
             format!("{state}; a new session of the same name takes over its files")
         }

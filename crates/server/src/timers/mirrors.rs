@@ -142,7 +142,7 @@ impl Keeper<'_> {
     }
 
     fn own_store(&self, state: &State) -> Option<Store> {
-        let store = state.member(&self.cluster.id())?.optional.store.as_ref()?;
+        let store = state.member(&self.cluster.id())?.store.as_ref()?;
         self.store.has_id(&store.id).then(|| store.clone())
     }
 

@@ -89,7 +89,7 @@ mod tests {
         AgentConnected, CommandReport, CreateSession, CreateUser, InitCluster, RegisterAgent,
     };
     use regent_state::record::{
-        AgentFields, Capacity, Quota, Role, SessionOptions, UserFields, WaiterLocation,
+        AgentFields, Capabilities, Capacity, Quota, Role, SessionOptions, UserFields, WaiterLocation,
     };
     use regent_types::{AgentId, ClusterId, NodeId, ReplicaName, TemplateName, TokenId, UserName};
 
@@ -178,6 +178,7 @@ mod tests {
             allowed_users: None,
             allowed_groups: None,
             metadata: "{}".to_owned(),
+            capabilities: Capabilities::default(),
             optional: AgentFields::default(),
         };
         apply_as_admin(state, START, Operation::RegisterAgent(register));
@@ -331,7 +332,7 @@ mod tests {
             result: "null".to_owned(),
             url: None,
             metadata: None,
-            optional: regent_state::operation::OutcomeFields::default(),
+            details: regent_state::operation::OutcomeDetails::default(),
         };
         apply_own(&mut state, START, done);
 

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use regent_types::lease::MAX_TTL_MS;
 use regent_types::{AgentId, Epoch, FencingToken, NodeId, ReplicaName, Revision, TokenId};
 
-use crate::level::FIRST_LEVEL;
 use crate::limits::{DEFAULT_HOST_TIMEOUT_MS, MIN_HOST_TIMEOUT_MS, SHUTDOWN_WAIT_MS};
 use crate::record::Audience;
 use crate::store::optional::optional_fields;
@@ -69,6 +68,14 @@ pub struct Agent {
     pub updated_at: Timestamp,
     /// Revision of the last change.
     pub changed: Revision,
+    /// Capabilities from its last registration.
+    pub capabilities: Capabilities,
+    /// Last reported problem, also while it is offline. See [`Agent::problem()`].
+    pub problem: Option<String>,
+    /// See [`Agent::is_broken`].
+    pub is_low_on_disk: bool,
+    /// True from the announced shutdown of its machine until it has started again.
+    pub is_shutting_down: bool,
     /// Optional fields.
     pub optional: AgentFields,
 }
@@ -88,13 +95,13 @@ impl Agent {
 
     /// Returns the reason why it cannot start sessions although it is online.
     pub fn problem(&self) -> Option<&str> {
-        self.optional.problem.as_deref().filter(|_| self.is_online())
+        self.problem.as_deref().filter(|_| self.is_online())
     }
 
     /// Returns true if it can start no session at all. An agent that is only low on disk space still starts those whose files it has,
     /// so that their owners can delete some.
     pub fn is_broken(&self) -> bool {
-        self.problem().is_some() && self.optional.is_low_on_disk.is_none()
+        self.problem().is_some() && !self.is_low_on_disk
     }
 
     /// Returns true if it is an agent of `StreamSpace`, which knows sessions and their volumes only by name.
@@ -104,7 +111,7 @@ impl Agent {
 
     /// Returns true if its sessions are pods, and their homes are claims.
     pub(crate) fn runs_pods(&self) -> bool {
-        self.optional
+        self.capabilities
             .runs
             .as_ref()
             .is_some_and(|kinds| kinds.contains(&TemplateKind::Pod))
@@ -112,7 +119,7 @@ impl Agent {
 
     /// Returns the time offline, in milliseconds, after which its machine counts as lost.
     pub fn host_timeout(&self) -> u64 {
-        let reported = self.optional.host_timeout;
+        let reported = self.capabilities.host_timeout;
         reported.map_or(DEFAULT_HOST_TIMEOUT_MS, |ms| {
             ms.clamp(MIN_HOST_TIMEOUT_MS, MAX_TTL_MS)
         })
@@ -123,7 +130,7 @@ impl Agent {
         if self.is_online() || self.is_lost {
             return None;
         }
-        let reboot = if self.is_shutting_down() {
+        let reboot = if self.is_shutting_down {
             SHUTDOWN_WAIT_MS
         } else {
             0
@@ -133,17 +140,12 @@ impl Agent {
 
     /// Returns true if it can save and restore a home. A move must never touch the persistent homes of a shared storage.
     pub(crate) fn can_save(&self, is_persistent: bool) -> bool {
-        self.optional.machine.is_some() && !(is_persistent && self.optional.home_storage.is_some())
+        self.capabilities.machine.is_some() && !(is_persistent && self.capabilities.home_storage.is_some())
     }
 
     /// Returns true if it has connected before, and is neither cordoned nor drained.
     pub fn is_in_service(&self) -> bool {
         self.protocol != 0 && self.scheduling == Scheduling::Eligible
-    }
-
-    /// Returns true from the announced shutdown of its machine until it has started again.
-    pub fn is_shutting_down(&self) -> bool {
-        self.optional.is_shutting_down.is_some()
     }
 
     /// Returns true if it is being drained.
@@ -194,25 +196,30 @@ impl Correct for Agent {
 }
 
 optional_fields! {
-    /// Capabilities that an agent reports when it registers, and its health.
-    AgentFields {
-        /// Separation of its sessions. An agent without it is assumed to enforce nothing.
-        isolation: Isolation = FIRST_LEVEL,
-        /// Kinds of templates that it can start. An agent without them is assumed to start all.
-        runs: Vec<TemplateKind> = FIRST_LEVEL,
-        /// See [`Agent::host_timeout`].
-        host_timeout: u64 = FIRST_LEVEL,
-        /// Name of the storage of its persistent homes. Agents with the same name see the same homes.
-        home_storage: String = FIRST_LEVEL,
-        /// See [`Agent::problem`].
-        problem: String = FIRST_LEVEL,
-        /// See [`Agent::is_broken`].
-        is_low_on_disk: bool = FIRST_LEVEL,
-        /// Boot id of its machine. Only agents that can save homes report it.
-        machine: String = FIRST_LEVEL,
-        /// See [`Agent::is_shutting_down`].
-        is_shutting_down: bool = FIRST_LEVEL,
-    }
+    /// Optional fields of [`Agent`].
+    AgentFields {}
+}
+
+/// Capabilities that an agent reports when it registers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Capabilities {
+    /// Separation of its sessions. An agent without it is assumed to enforce nothing.
+    pub isolation: Option<Isolation>,
+    /// Kinds of templates that it can start. An agent without them is assumed to start all.
+    pub runs: Option<Vec<TemplateKind>>,
+    /// See [`Agent::host_timeout`].
+    pub host_timeout: Option<u64>,
+    /// Name of the storage of its persistent homes. Agents with the same name see the same homes.
+    pub home_storage: Option<String>,
+    /// Boot id of its machine. Only agents that can save homes report it.
+    pub machine: Option<String>,
+    /// Optional fields.
+    pub optional: CapabilityFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`Capabilities`].
+    CapabilityFields {}
 }
 
 /// Separation of an agent's sessions from each other and from the agent.
@@ -226,8 +233,6 @@ pub enum Isolation {
     Container,
 }
 
-impl Correct for Isolation {}
-
 /// Way to start a template.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum TemplateKind {
@@ -240,8 +245,6 @@ pub enum TemplateKind {
     /// As a pod of Kubernetes.
     Pod,
 }
-
-impl Correct for TemplateKind {}
 
 /// A connection of an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{delete_if_stray, failure, finish, next_run};
 use crate::faults::{self, Fault};
-use crate::level::FIRST_LEVEL;
 use crate::limits::{
     ACK_TIMEOUT_MS, ACK_TIMEOUT_V2_MS, MAX_AUTOMATIC_RUNS, MAX_STOP_RUNS, MAX_UNANSWERED, WAIT_INTERVAL_MS,
     backoff, bounded_json, cut, stop_backoff,
@@ -43,16 +42,22 @@ pub struct CommandReport {
     pub epoch: Epoch,
 }
 
+/// Details of a command's outcome.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutcomeDetails {
+    /// Condition that keeps the program of a start or wake from being ready.
+    pub waits_for: Option<String>,
+    /// A start has failed because its home is not on the agent.
+    pub is_home_missing: bool,
+    /// A start or wake is still under way. The error completes "waiting for".
+    pub is_waiting: bool,
+    /// Optional fields.
+    pub optional: OutcomeFields,
+}
+
 optional_fields! {
-    /// Optional details of a command's outcome.
-    OutcomeFields {
-        /// Condition that keeps the program of a start or wake from being ready.
-        waits_for: String = FIRST_LEVEL,
-        /// A start has failed because its home is not on the agent.
-        is_home_missing: bool = FIRST_LEVEL,
-        /// A start or wake is still under way. The error completes "waiting for".
-        is_waiting: bool = FIRST_LEVEL,
-    }
+    /// Optional fields of [`OutcomeDetails`].
+    OutcomeFields {}
 }
 
 /// Marks a command as sent. The gateway sends it once this was applied.
@@ -155,7 +160,7 @@ pub(crate) fn completed(
     result: &str,
     url: Option<&str>,
     metadata: Option<&str>,
-    optional: &OutcomeFields,
+    details: &OutcomeDetails,
 ) -> Applied {
     let Some(command) = current_in_flight(txn, report)? else {
         return Ok(Outcome::Stale);
@@ -172,7 +177,7 @@ pub(crate) fn completed(
         ..(*command).clone()
     };
     let command = txn.put(EventKind::CommandStatus, next);
-    effects::completed(txn, &command, url, metadata, optional.waits_for.as_deref());
+    effects::completed(txn, &command, url, metadata, details.waits_for.as_deref());
     delete_if_stray(txn, &command);
     Ok(command.into())
 }
@@ -183,20 +188,20 @@ pub(crate) fn failed(
     report: &CommandReport,
     error: &str,
     retryable: bool,
-    optional: &OutcomeFields,
+    details: &OutcomeDetails,
 ) -> Applied {
     let Some(command) = current_in_flight(txn, report)? else {
         return Ok(Outcome::Stale);
     };
     if is_duplicate_start(txn.state(), &command, error) {
-        return completed(txn, report, "{}", None, None, &OutcomeFields::default());
+        return completed(txn, report, "{}", None, None, &OutcomeDetails::default());
     }
     if let Some(session) = hosts::blocked_by_machine(txn.state(), &command) {
         let command = finish(txn, &command, failure(txn, error));
         hosts::leave_unhealthy(txn, &session, &command.agent);
         return Ok(command.into());
     }
-    if optional.is_home_missing == Some(true)
+    if details.is_home_missing
         && let Some(session) = hosts::may_replace_home(txn.state(), &command)
     {
         let command = finish(txn, &command, failure(txn, error));
@@ -204,7 +209,7 @@ pub(crate) fn failed(
         return Ok(command.into());
     }
     let may_wait = matches!(command.action, Action::StartSession | Action::WakeSession);
-    if optional.is_waiting == Some(true) && may_wait && effects::is_wanted(txn.state(), &command) {
+    if details.is_waiting && may_wait && effects::is_wanted(txn.state(), &command) {
         return Ok(continue_waiting(txn, &command, error).into());
     }
     Ok(fail(txn, &command, error, retryable).into())

@@ -89,6 +89,9 @@ fn session_action(
         command: op.id.clone(),
         reason: String::new(),
         if_match: None,
+        empty_home: false,
+        id: None,
+        from_save: false,
         optional: RequestFields::default(),
     };
     match act(txn, &operation)? {

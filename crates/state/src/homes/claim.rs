@@ -43,7 +43,7 @@ impl Place<'_> {
     pub(crate) fn includes(&self, agent: &Agent) -> bool {
         // The program of a start that was not confirmed may run, so no other agent may create the same home.
         match self.storage.filter(|_| self.is_binding) {
-            Some(storage) => agent.optional.home_storage.as_deref() == Some(storage),
+            Some(storage) => agent.capabilities.home_storage.as_deref() == Some(storage),
             None => agent.id == *self.agent,
         }
     }
@@ -106,8 +106,7 @@ pub(crate) fn select(
     replaced: Option<&Session>,
 ) -> Result<Claim, Rejection> {
     if let Some(ended) = replaced.filter(|ended| ended.has_temporary_files()) {
-        let is_same = ended.template == session.template
-            && ended.options.optional.lock_id == session.options.optional.lock_id;
+        let is_same = ended.template == session.template && ended.options.lock_id == session.options.lock_id;
         let why = if !is_same && !faults::breaks(HomeFault::TakenOverByName) {
             format!("files of template {} as it was then", ended.template)
         } else if session.options.has_persistent_home() {
@@ -120,7 +119,7 @@ pub(crate) fn select(
             ended.name
         )));
     }
-    let Some(name) = &session.options.optional.home else {
+    let Some(name) = &session.options.home else {
         return Ok(Claim::New);
     };
     let Some(home) = state.home_named(owner.id, name) else {
@@ -143,7 +142,7 @@ pub(crate) fn select_again(state: &State, session: &Session, is_empty: bool) -> 
     {
         check_usable(state, home, session)?;
     }
-    let name = session.options.optional.home.as_ref();
+    let name = session.options.home.as_ref();
     if !is_empty {
         return match (&claim, name) {
             (Claim::New, Some(name)) => Err(Rejection::WrongState(format!(
@@ -199,11 +198,11 @@ pub(crate) fn is_valid(state: &State, session: &Session) -> bool {
 }
 
 fn has_lock_of(home: &Home, session: &Session) -> bool {
-    home.is_locked == is_locked(session) && home.optional.lock_id == session.options.optional.lock_id
+    home.is_locked == is_locked(session) && home.lock_id == session.options.lock_id
 }
 
 fn is_locked(session: &Session) -> bool {
-    session.options.optional.allow_exec == Some(false)
+    session.options.forbids_exec
 }
 
 /// Gives a session the home that was selected for it. A home that it had before is left behind.
@@ -220,7 +219,7 @@ pub(crate) fn take(txn: &mut Txn<'_>, session: &mut Session, claim: Claim) {
         Claim::New => {
             leave(txn, session);
             let id = txn.next_home_id();
-            match session.options.optional.home.clone() {
+            match session.options.home.clone() {
                 Some(name) => {
                     let is_free =
                         name.id().is_none() && txn.state().home_named(session.user_id, &name).is_none();
@@ -305,7 +304,7 @@ pub(crate) fn for_start(
 }
 
 fn base_name(session: &Session) -> &str {
-    let home = session.options.optional.home.as_ref();
+    let home = session.options.home.as_ref();
     home.map_or(session.name.as_str(), HomeName::as_str)
 }
 
@@ -317,7 +316,7 @@ pub(crate) fn advance(txn: &mut Txn<'_>, session: &mut Session, files: Files) {
         Claim::Recorded(mut home) if is_progress(&home.files) => {
             if home.files == Files::None {
                 let agent = files.agent().and_then(|id| txn.state().agent(id));
-                home.storage = agent.and_then(|agent| agent.optional.home_storage.clone());
+                home.storage = agent.and_then(|agent| agent.capabilities.home_storage.clone());
             }
             put(txn, Home { files, ..home });
         }
@@ -405,10 +404,12 @@ fn record(txn: &Txn<'_>, session: &Session, id: HomeId, name: HomeName, files: F
         state: HomeState::Persistent,
         created_at: txn.now(),
         changed: Revision(0),
-        optional: HomeFields {
-            lock_id: session.options.optional.lock_id,
-            ..HomeFields::default()
-        },
+        lock_id: session.options.lock_id,
+        bytes: None,
+        former_name: None,
+        lost_owner: None,
+        assignment: Revision(0),
+        optional: HomeFields::default(),
     }
 }
 

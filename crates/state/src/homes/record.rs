@@ -6,7 +6,6 @@
 use regent_types::{AgentId, HomeId, HomeName, Revision, SessionName, TemplateName, UserId, UserName};
 use serde::{Deserialize, Serialize};
 
-use crate::level::FIRST_LEVEL;
 use crate::limits::TRASH_RETENTION_MS;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
@@ -39,24 +38,23 @@ pub struct Home {
     pub created_at: Timestamp,
     /// Revision of the last change.
     pub changed: Revision,
+    /// Id of the lock that its template had when it got the home.
+    pub lock_id: Option<Revision>,
+    /// Size at the end of its last session.
+    pub bytes: Option<u64>,
+    /// Name that it had before it was moved to the trash.
+    pub former_name: Option<HomeName>,
+    /// Set while a persistent home has no owner. A restore from a backup with that user gives it back to her.
+    pub lost_owner: Option<LostOwner>,
+    /// Revision of the last `home assign`; 0 if there was none.
+    pub assignment: Revision,
     /// Optional fields.
     pub optional: HomeFields,
 }
 
 optional_fields! {
     /// Optional fields of a home.
-    HomeFields {
-        /// Id of the lock that its template had when it got the home.
-        lock_id: Revision = FIRST_LEVEL,
-        /// Size at the end of its last session.
-        bytes: u64 = FIRST_LEVEL,
-        /// Name that it had before it was moved to the trash.
-        former_name: HomeName = FIRST_LEVEL,
-        /// Set while a persistent home has no owner. A restore from a backup with that user gives it back to her.
-        lost_owner: LostOwner = FIRST_LEVEL,
-        /// Revision of the last `home assign`.
-        assignment: Revision = FIRST_LEVEL,
-    }
+    HomeFields {}
 }
 
 /// Last owner of a home, and the name under which she had it.
@@ -66,8 +64,6 @@ pub struct LostOwner {
     pub user: UserId,
     pub home: HomeName,
 }
-
-impl Correct for LostOwner {}
 
 impl Home {
     /// Returns the time at which the home is deleted without a request.
@@ -79,17 +75,12 @@ impl Home {
         }
     }
 
-    /// Returns the revision of the last assignment, or 0 if there was none.
-    pub fn assignment(&self) -> Revision {
-        self.optional.assignment.unwrap_or_default()
-    }
-
     /// Takes the home from an owner who is no longer in the log.
     pub(crate) fn disown(&mut self) {
         if let Some(user) = self.user_id.take()
             && self.state == HomeState::Persistent
         {
-            self.optional.lost_owner = Some(LostOwner {
+            self.lost_owner = Some(LostOwner {
                 user,
                 home: self.name.clone(),
             });

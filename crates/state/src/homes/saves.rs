@@ -112,7 +112,7 @@ impl State {
             return None;
         }
         let profile = SaveProfile {
-            is_container: agent.optional.isolation == Some(Isolation::Container),
+            is_container: agent.capabilities.isolation == Some(Isolation::Container),
             placement: session.map_or_else(Placement::default, |session| session.options.placement.clone()),
             needs: self.template(&home.template)?.manifest.needs,
             rules: self.save_rules(&home.template)?,
@@ -130,7 +130,7 @@ impl State {
     fn save_rules(&self, template: &TemplateName) -> Option<SaveRules> {
         Some(
             self.template(template)?
-                .optional
+                .settings
                 .saves
                 .as_deref()
                 .cloned()
@@ -326,7 +326,7 @@ pub(super) fn change_password(txn: &mut Txn<'_>, id: HomeId) {
     for repository in saves.repositories() {
         stores::update(txn, &repository, |repository| {
             if repository.is_of(id) {
-                repository.optional.is_exposed = Some(true);
+                repository.is_exposed = true;
             }
         });
     }

@@ -45,7 +45,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, path: &HomePath) -> Result<Arc<Home>, Re
             home.user
         )));
     }
-    home.optional.former_name = Some(home.name.clone());
+    home.former_name = Some(home.name.clone());
     home.name = HomeName::generated(home.name.as_str(), home.id);
     home.state = HomeState::Trashed(txn.now());
     Ok(txn.put(EventKind::HomeTrashed, home))
@@ -68,12 +68,12 @@ pub(crate) fn undelete(txn: &mut Txn<'_>, path: &HomePath, new_name: Option<&Hom
     let owner = require_owner(state, &home)?;
     check_limits(state, owner, true)?;
     if state.is_only_in_stores(&home) {
-        check_disk(state, owner, home.optional.bytes.unwrap_or_default())?;
+        check_disk(state, owner, home.bytes.unwrap_or_default())?;
     }
     if let Some(name) = new_name {
         require_chosen(name, "name")?;
     }
-    let former_name = home.optional.former_name.take();
+    let former_name = home.former_name.take();
     home.name = new_name.cloned().or(former_name).unwrap_or(home.name);
     if state
         .home_named(owner.id, &home.name)
@@ -92,6 +92,6 @@ pub(crate) fn undelete(txn: &mut Txn<'_>, path: &HomePath, new_name: Option<&Hom
 fn last_trashed<'a>(state: &'a State, path: &HomePath) -> Option<&'a Arc<Home>> {
     let homes = state.homes_of_user(state.user(&path.user)?.id);
     homes
-        .filter(|home| home.is_trashed() && home.optional.former_name.as_ref() == Some(&path.name))
+        .filter(|home| home.is_trashed() && home.former_name.as_ref() == Some(&path.name))
         .max_by_key(|home| (home.kept_until(), home.id))
 }

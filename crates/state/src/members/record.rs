@@ -4,9 +4,10 @@ use serde::{Deserialize, Serialize};
 
 use regent_types::{NodeId, Revision};
 
+use crate::record::Store;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
-use crate::time::{Correct, Correction, Timestamp};
+use crate::time::{Correct, Correction, Deadline, Timestamp};
 
 /// A current or former member of the cluster.
 ///
@@ -30,20 +31,19 @@ pub struct Member {
     pub removed_at: Option<Timestamp>,
     /// Revision of the last change.
     pub changed: Revision,
+    /// Its store for homes.
+    pub store: Option<Store>,
+    /// Time from which other stores replace that one. Set while it is offline.
+    pub store_replaced_at: Option<Deadline>,
+    /// Time until which its repositories move to other stores, because an admin is removing it.
+    pub leaves_until: Option<Deadline>,
     /// Optional fields.
     pub optional: MemberFields,
 }
 
 optional_fields! {
     /// Optional fields of [`Member`].
-    MemberFields {
-        /// Its store for homes.
-        store: crate::record::Store = crate::level::FIRST_LEVEL,
-        /// Time from which other stores replace that one. Set while it is offline.
-        store_replaced_at: crate::time::Deadline = crate::level::FIRST_LEVEL,
-        /// Time until which its repositories move to other stores, because an admin is removing it.
-        leaves_until: crate::time::Deadline = crate::level::FIRST_LEVEL,
-    }
+    MemberFields {}
 }
 
 impl Member {
@@ -73,6 +73,8 @@ impl Correct for Member {
     fn correct(&mut self, correction: Correction) {
         self.since.correct(correction);
         self.removed_at.correct(correction);
+        self.store_replaced_at.correct(correction);
+        self.leaves_until.correct(correction);
         self.optional.correct(correction);
     }
 }

@@ -66,7 +66,7 @@ pub(crate) fn link(txn: &mut Txn<'_>, op: &LinkAccounts) -> Applied {
     let mut linked = Vec::new();
     for user in selected {
         let name = &user.name;
-        let old = user.optional.account.as_ref();
+        let old = user.account.as_ref();
         require_other_admin(state, user)?;
         // At an unrelated provider, the same subject is a stranger.
         let kept = old
@@ -78,16 +78,16 @@ pub(crate) fn link(txn: &mut Txn<'_>, op: &LinkAccounts) -> Applied {
                 "is required for users that are local or of another provider, unless you link them by name",
             )
         })?;
-        let mut account = ProviderAccount {
-            provider: op.provider.clone(),
-            issuer: issuer.clone(),
-            subject: subject.clone(),
-            optional: old.map(|old| old.optional.clone()).unwrap_or_default(),
+        let mut account = match old {
+            Some(old) => ProviderAccount {
+                provider: op.provider.clone(),
+                issuer: issuer.clone(),
+                subject: subject.clone(),
+                ..old.clone()
+            },
+            None => ProviderAccount::new(op.provider.clone(), issuer.clone(), subject.clone()),
         };
-        account
-            .optional
-            .claimed_name
-            .get_or_insert_with(|| name.to_string());
+        account.claimed_name.get_or_insert_with(|| name.to_string());
         let rival = if subject.is_empty() {
             by_name.get(&account.link_name()).copied()
         } else {
@@ -101,7 +101,7 @@ pub(crate) fn link(txn: &mut Txn<'_>, op: &LinkAccounts) -> Applied {
         if old != Some(&account) {
             let mut user = user.clone();
             user.password_hash = None;
-            user.optional.account = Some(account);
+            user.account = Some(account);
             linked.push(user);
         }
     }

@@ -82,7 +82,7 @@ fn listed(state: &State) -> impl Iterator<Item = &UserName> {
     let of_templates = state
         .templates()
         .values()
-        .filter_map(|template| template.optional.allowed.as_ref());
+        .filter_map(|template| template.settings.allowed.as_ref());
     let lists = of_templates.chain(
         state
             .agents()

@@ -5,7 +5,6 @@ use std::fmt;
 use regent_types::{ProviderName, Revision};
 use serde::{Deserialize, Serialize};
 
-use crate::level::FIRST_LEVEL;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Timestamp};
@@ -23,18 +22,17 @@ pub struct IdentityProvider {
     pub client_secret: Option<ClientSecret>,
     /// Revision of the last change.
     pub changed: Revision,
+    /// Secret of the client for the device flow.
+    pub device_client_secret: Option<ClientSecret>,
+    /// Hash of each rule, and of the other settings that decide which accounts it admits.
+    pub rules: Vec<u64>,
     /// Optional fields.
     pub optional: ProviderFields,
 }
 
 optional_fields! {
     /// Optional fields of [`IdentityProvider`].
-    ProviderFields {
-        /// Secret of the client for the device flow.
-        device_client_secret: ClientSecret = FIRST_LEVEL,
-        /// Hash of each rule, and of the other settings that decide which accounts it admits.
-        rules: Vec<u64> = FIRST_LEVEL,
-    }
+    ProviderFields {}
 }
 
 impl Record for IdentityProvider {
@@ -58,8 +56,6 @@ impl Correct for IdentityProvider {}
 /// A secret that `Debug` hides.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClientSecret(pub String);
-
-impl Correct for ClientSecret {}
 
 impl fmt::Debug for ClientSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

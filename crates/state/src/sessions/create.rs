@@ -76,13 +76,13 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     };
     let (manifest, based_on) = op.manifest.clone().unzip();
     // A node that has not filled in the parameters has seen an older template.
-    let unfilled = template.optional.has_parameters.map(|_| Revision(0));
+    let unfilled = template.settings.has_parameters.then_some(Revision(0));
     check_revision(template.changed, based_on.or(unfilled))?;
     let manifest = manifest.unwrap_or_else(|| template.manifest.clone());
     state.require_absent::<Command>(&op.command)?;
     check_tags(&tags)?;
     if options.is_exclusive() {
-        check_exclusive(op.options.optional.on_host_lost, manifest.needs)?;
+        check_exclusive(op.options.on_host_lost, manifest.needs)?;
     }
     check_span("idleTimeout", options.idle_timeout)?;
     check_span("maxSessionDuration", options.max_duration)?;
@@ -114,6 +114,9 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         created_at: now,
         updated_at: now,
         changed: Revision(0),
+        history: None,
+        is_deleted: false,
+        drain_deadline: None,
         optional: SessionFields::default(),
     };
     let home = claim::select(
@@ -123,8 +126,8 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         replaced.as_deref().filter(|ended| ended.user_id == user.id),
     )?;
     let disk = quota::check_disk(state, user, &session, &home)?;
-    if disk != session.options.optional.disk {
-        Arc::make_mut(&mut session.options).optional.disk = disk;
+    if disk != session.options.disk {
+        Arc::make_mut(&mut session.options).disk = disk;
     }
     let agent = match placement::choose(state, &Demand::requested(&session, &home)) {
         Ok(agent) => Ok(agent),
@@ -189,7 +192,6 @@ fn name_for(
     options: &SessionOptions,
 ) -> Result<SessionName, Rejection> {
     let mut homes = options
-        .optional
         .home
         .iter()
         .filter_map(|name| state.home_named(user.id, name));
@@ -208,34 +210,25 @@ fn name_for(
 
 /// Returns the options with the defaults and the rules of a template.
 fn with_defaults(mut options: SessionOptions, template: &Template) -> SessionOptions {
-    if options
-        .persistent_home
-        .take()
-        .or(template.optional.persistent_home)
-        == Some(true)
-    {
-        options
-            .optional
-            .home
-            .get_or_insert_with(|| (&template.name).into());
+    let settings = &template.settings;
+    if options.persistent_home.take().unwrap_or(settings.persistent_home) {
+        options.home.get_or_insert_with(|| (&template.name).into());
     }
-    options.optional.lock_id = template.lock_id();
-    let template = &template.optional;
-    options.idle_timeout = options.idle_timeout.or(template.idle_timeout);
-    let own = &mut options.optional;
-    own.restart = own.restart.or(template.restart);
-    own.max_restarts = own.max_restarts.or(template.max_restarts);
-    own.on_host_lost = own.on_host_lost.or(template.on_host_lost);
-    own.exclusive = own.exclusive.or(template.exclusive);
-    own.disk = own.disk.or(template.disk);
-    own.allow_exec = template.allow_exec;
-    own.is_restricted = template.allowed.is_some().then_some(true);
+    options.lock_id = template.lock_id();
+    options.idle_timeout = options.idle_timeout.or(settings.idle_timeout);
+    options.restart = options.restart.or(settings.restart);
+    options.max_restarts = options.max_restarts.or(settings.max_restarts);
+    options.on_host_lost = options.on_host_lost.or(settings.on_host_lost);
+    options.disk = options.disk.or(settings.disk);
+    options.exclusive.get_or_insert(settings.exclusive);
+    options.forbids_exec = settings.forbids_exec;
+    options.is_restricted = settings.allowed.is_some();
     options
 }
 
 /// Rejects a new session unless it may replace the existing one of the same name.
 fn require_replaceable(state: &State, existing: &Session, user: &User) -> Result<(), Rejection> {
-    let is_free = existing.user_id == user.id || existing.is_deleted() || state.owner_of(existing).is_none();
+    let is_free = existing.user_id == user.id || existing.is_deleted || state.owner_of(existing).is_none();
     if !existing.state.is_final() || !is_free {
         return Err(Rejection::AlreadyExists {
             noun: RecordKind::Session,

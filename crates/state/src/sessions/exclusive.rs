@@ -95,7 +95,7 @@ pub(super) fn confirm_end(state: &State, session: &mut Session) -> bool {
 fn set_grant(session: &mut Session, grant: HostGrant) {
     let mut history = session.history();
     history.host = Some(grant);
-    session.optional.history = Some(Arc::new(history));
+    session.history = Some(Arc::new(history));
 }
 
 /// Releases the lease of an agent that no session needs any more.

@@ -38,7 +38,7 @@ impl SessionFilter<'_> {
                 .is_none_or(|agent| session.agent.as_ref() == Some(agent))
             && self.tag.is_none_or(|tag| session.tags.contains(tag))
             && self.guest.is_none_or(|guest| {
-                let guests = session.options.optional.shared_with.as_ref();
+                let guests = session.options.shared_with.as_ref();
                 guest.name != session.user && guests.is_some_and(|guests| guests.contains(guest))
             })
     }

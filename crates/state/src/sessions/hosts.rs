@@ -78,7 +78,7 @@ fn restore_elsewhere(txn: &mut Txn<'_>, agent: &AgentId, reason: &str) {
 /// Returns true if a session has `onHostLost: restore`, and its last save lacks only the most recent changes.
 pub(crate) fn returns_by_itself(state: &State, session: &Session) -> bool {
     let options = &session.options;
-    if options.optional.on_host_lost != Some(HostLostPolicy::Restore)
+    if options.on_host_lost != Some(HostLostPolicy::Restore)
         || options.is_exclusive()
         || session.state.is_final()
     {
@@ -249,9 +249,9 @@ pub(crate) fn announce_drain(txn: &mut Txn<'_>, agent: &Agent) {
     }
     let deadline = agent.drain_deadline();
     for session in sessions_in(txn, &agent.id, |state| !state.is_final()) {
-        if session.optional.drain_deadline != deadline {
+        if session.drain_deadline != deadline {
             lifecycle::update(txn, &session, |session| {
-                session.optional.drain_deadline = deadline;
+                session.drain_deadline = deadline;
             });
         }
     }

@@ -9,7 +9,7 @@ use arcstr::ArcStr;
 use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, CommandId};
 
-use super::reported::ReportFields;
+use super::reported::ReportedSession;
 use super::{exclusive, placement, restart};
 use crate::commands::{self, NewCommand};
 use crate::homes::{claim, saves};
@@ -104,8 +104,8 @@ pub(super) fn start_generation(
     if matches!(cause, StartCause::Missing) {
         restart::forget_failures(&mut session);
     }
-    if let Some(history) = &mut session.optional.history {
-        Arc::make_mut(history).optional.replacements = None;
+    if let Some(history) = &mut session.history {
+        Arc::make_mut(history).replacements = 0;
     }
     if session.options.is_exclusive() {
         exclusive::bind(txn, &mut session, &agent);
@@ -113,7 +113,7 @@ pub(super) fn start_generation(
     session.agent = Some(agent.clone());
     session.generation = session.generation.saturating_add(1);
     session.started = txn.revision();
-    session.optional.drain_deadline = txn.state().agent(&agent).and_then(|agent| agent.drain_deadline());
+    session.drain_deadline = txn.state().agent(&agent).and_then(|agent| agent.drain_deadline());
     session.url = None;
     set_state(txn, &mut session, state, &reason);
     session.restarted = !reason.is_empty() && !matches!(cause, StartCause::Woken(_));
@@ -152,7 +152,7 @@ pub(super) fn exited(
     txn: &mut Txn<'_>,
     mut session: Session,
     failed: bool,
-    report: Option<&ReportFields>,
+    report: Option<&ReportedSession>,
     reason: &str,
 ) {
     let exit = report.and_then(|report| report.exit);
@@ -174,17 +174,17 @@ pub(super) fn exited(
         // Its files are still there, so it would fail again.
         restart::Decision::End
     } else {
-        restart::decide(&session.options.optional, failed, &history)
+        restart::decide(&session.options, failed, &history)
     };
     if matches!(decision, restart::Decision::After(_)) {
         history.restarts = history.restarts.saturating_add(1);
         history.restarts_in_a_row = history.restarts_in_a_row.saturating_add(1);
         if !failed {
-            history.optional.excused_restarts = Some(history.restarts_in_a_row);
+            history.excused_restarts = history.restarts_in_a_row;
         }
     }
     let in_a_row = history.failures_in_a_row();
-    session.optional.history = (history != History::default()).then(|| Arc::new(history));
+    session.history = (history != History::default()).then(|| Arc::new(history));
     match (decision, session.agent.clone()) {
         (restart::Decision::After(0), Some(agent)) => {
             let command = commands::derived_id(txn);
@@ -232,7 +232,7 @@ pub(super) fn end(
         EndCause::Stopped(command) => {
             exclusive::confirm_end(txn.state(), &mut session);
             // Clients take `terminated` with an exit for a program that has completed.
-            if let Some(history) = &mut session.optional.history {
+            if let Some(history) = &mut session.history {
                 Arc::make_mut(history).exit = None;
             }
             done = command.map_or(done, |command| &command.payload);
@@ -242,7 +242,7 @@ pub(super) fn end(
             }
         }
     };
-    if session.is_deleted() {
+    if session.is_deleted {
         claim::release(txn, &mut session, done);
     }
     session.url = None;
@@ -265,7 +265,7 @@ pub(super) fn end(
 /// Takes a session from its agent. It then waits for capacity.
 pub(super) fn unassign(txn: &mut Txn<'_>, mut session: Session, reason: &str) -> Arc<Session> {
     session.agent = None;
-    session.optional.drain_deadline = None;
+    session.drain_deadline = None;
     session.url = None;
     session.metadata = ArcStr::new();
     set_state(
@@ -365,7 +365,7 @@ pub(super) fn revert(txn: &mut Txn<'_>, session: &Session, reason: &str) {
         | SessionState::Lost { .. } => return,
     };
     let mut session = session.clone();
-    session.optional.is_deleted = None;
+    session.is_deleted = false;
     enter(txn, session, previous, reason);
 }
 
@@ -469,7 +469,7 @@ pub(super) fn terminate(
     reason: &str,
 ) -> Arc<Session> {
     let mut stop = NewCommand::stop(txn, command.clone(), agent, session);
-    if session.is_deleted() {
+    if session.is_deleted {
         stop.payload = claim::for_deletion(txn.state(), session);
     }
     commands::queue(txn, stop);

@@ -140,7 +140,7 @@ fn can_restore(agent: &Agent, saves: &Saves, is_persistent: bool) -> bool {
         saves.old_copies.contains_key(&agent.id) && saves.jobs.errors.contains_key(&agent.id);
     agent.can_save(is_persistent)
         && !has_stuck_copy
-        && saves.profile.is_container == (agent.optional.isolation == Some(Isolation::Container))
+        && saves.profile.is_container == (agent.capabilities.isolation == Some(Isolation::Container))
 }
 
 /// Returns an agent for a home without a session: one that could run its last session, whatever its load is.
@@ -364,7 +364,7 @@ fn missing_disk(agent: &Agent, demand: &Demand<'_>) -> Option<Obstacle<'static>>
     if agent.problem().is_some() && !has_files() {
         return Some(Obstacle::LowOnDisk);
     }
-    (demand.session.options.optional.disk.is_some() && agent.is_streamspace())
+    (demand.session.options.disk.is_some() && agent.is_streamspace())
         .then_some(Obstacle::CannotEnforce("disk"))
 }
 
@@ -390,7 +390,7 @@ fn missing_storage(
 ) -> Option<Obstacle<'static>> {
     let needs_it = session.options.is_movable() && session.options.has_persistent_home();
     let is_saved = || state.would_save(agent, &session.template, true) || home.saves(state).is_some();
-    (needs_it && agent.optional.home_storage.is_none() && !is_saved()).then_some(Obstacle::HomeStorage)
+    (needs_it && agent.capabilities.home_storage.is_none() && !is_saved()).then_some(Obstacle::HomeStorage)
 }
 
 /// An agent of `StreamSpace` would give the session the volume of an earlier one of its name.
@@ -528,7 +528,7 @@ fn has_leader(state: &State, agent: &Agent) -> bool {
 
 /// Returns why the agent is unsuitable, apart from its capacity. The most fundamental reason comes first.
 fn unsuitability<'a>(state: &State, agent: &'a Agent, wanted: &'a Placement) -> Option<Obstacle<'a>> {
-    if agent.is_shutting_down() {
+    if agent.is_shutting_down {
         return Some(Obstacle::Offline("its machine was shut down"));
     }
     if agent.connections.is_empty() {
@@ -547,17 +547,17 @@ fn unsuitability<'a>(state: &State, agent: &'a Agent, wanted: &'a Placement) -> 
 
 /// Returns why the agent cannot run the template.
 fn incompatibility(agent: &Agent, needs: Needs) -> Option<Obstacle<'static>> {
-    let isolation = agent.optional.isolation;
+    let isolation = agent.capabilities.isolation;
     if needs.no_network && matches!(isolation, None | Some(Isolation::None)) {
         return Some(Obstacle::CannotEnforce("network: none"));
     }
-    if needs.optional.public_network.is_some() && matches!(isolation, None | Some(Isolation::None)) {
+    if needs.public_network && matches!(isolation, None | Some(Isolation::None)) {
         return Some(Obstacle::CannotEnforce("network: public"));
     }
     if needs.container_runtime && isolation != Some(Isolation::Container) {
         return Some(Obstacle::CannotEnforce("security.runtime"));
     }
-    if needs.optional.pod.is_some() && !agent.runs_pods() {
+    if needs.pod && !agent.runs_pods() {
         return Some(Obstacle::NeedsKubernetes);
     }
     let can_start = |kind: &TemplateKind| match kind {
@@ -565,7 +565,7 @@ fn incompatibility(agent: &Agent, needs: Needs) -> Option<Obstacle<'static>> {
         TemplateKind::Image | TemplateKind::Pod => needs.has_image,
         TemplateKind::Regent => needs.is_regent,
     };
-    if agent.optional.runs.as_ref()?.iter().any(can_start) {
+    if agent.capabilities.runs.as_ref()?.iter().any(can_start) {
         None
     } else if needs.has_command {
         Some(Obstacle::NeedsImage)

@@ -59,12 +59,7 @@ impl State {
 /// A session counts with its limit for as long as it can have files.
 fn disk_of_session(session: &Session) -> u64 {
     let counts = !session.state.is_final() || session.has_temporary_files();
-    session
-        .options
-        .optional
-        .disk
-        .filter(|_| counts)
-        .unwrap_or_default()
+    session.options.disk.filter(|_| counts).unwrap_or_default()
 }
 
 /// A home counts with the part of its size that its session does not cover.
@@ -75,7 +70,7 @@ fn disk_of_home(state: &State, home: &Home) -> u64 {
     let covered = state
         .session_in(home)
         .map_or(0, |session| disk_of_session(session));
-    home.optional.bytes.unwrap_or_default().saturating_sub(covered)
+    home.bytes.unwrap_or_default().saturating_sub(covered)
 }
 
 /// Returns the disk limit of a session that is about to get this home, or rejects it. A session that needs no more than its
@@ -86,8 +81,8 @@ pub(crate) fn check_disk(
     session: &Session,
     home: &Claim,
 ) -> Result<Option<u64>, Rejection> {
-    let (Some(max), limit) = (user.quota.optional.disk, session.options.optional.disk) else {
-        return Ok(session.options.optional.disk);
+    let (Some(max), limit) = (user.quota.disk, session.options.disk) else {
+        return Ok(session.options.disk);
     };
     let held = match home {
         Claim::New => 0,

@@ -17,7 +17,6 @@ use regent_types::{
 };
 
 use super::tags::Tags;
-use crate::level::FIRST_LEVEL;
 use crate::limits::{MAX_JSON, cut};
 use crate::record::{
     Action, Audience, HostLostPolicy, Labels, Manifest, RestartPolicy, SessionHome, UsageFields,
@@ -76,6 +75,12 @@ pub struct Session {
     pub updated_at: Timestamp,
     /// Revision of the last change.
     pub changed: Revision,
+    /// Exits and restarts of its program.
+    pub history: Option<Arc<History>>,
+    /// True if it was deleted, or is being deleted.
+    pub is_deleted: bool,
+    /// Deadline of the drain of its agent. A copy, so that its owner gets an event.
+    pub drain_deadline: Option<Deadline>,
     /// Optional fields.
     pub optional: SessionFields,
 }
@@ -125,11 +130,11 @@ impl Session {
     /// A manifest counts even if it is shared in memory, because snapshots contain a copy for each session.
     pub fn bytes(&self) -> u64 {
         let placement = &self.options.placement;
-        let options = &self.options.optional;
+        let options = &self.options;
         let labels = placement.labels.iter().flat_map(|(key, value)| [key, value]);
         let guests = options.shared_with.iter();
         let texts = (labels.chain(&placement.platform).chain(&placement.region))
-            .chain(options.own_env.iter().flatten())
+            .chain(&options.own_env)
             .chain(guests.clone().flat_map(|guests| &guests.groups))
             .map(String::as_str)
             .chain(guests.flat_map(|guests| guests.users.keys().map(UserName::as_str)));
@@ -139,12 +144,12 @@ impl Session {
 
     /// Returns the exits and restarts of its program.
     pub fn history(&self) -> History {
-        self.optional.history.as_deref().cloned().unwrap_or_default()
+        self.history.as_deref().cloned().unwrap_or_default()
     }
 
     /// Returns the lease under which an exclusive session was last started.
     pub fn host_grant(&self) -> Option<&HostGrant> {
-        self.optional.history.as_ref()?.host.as_ref()
+        self.history.as_ref()?.host.as_ref()
     }
 
     /// Returns the id of its last start. Reports of other starts are stale.
@@ -153,11 +158,6 @@ impl Session {
             revision: self.started,
             session: self.id,
         }
-    }
-
-    /// Returns true if it was deleted, or is being deleted.
-    pub fn is_deleted(&self) -> bool {
-        self.optional.is_deleted == Some(true)
     }
 
     /// Returns true if the session waits for an agent with capacity.
@@ -209,20 +209,14 @@ impl Correct for Session {
         self.state.correct(correction);
         self.created_at.correct(correction);
         self.updated_at.correct(correction);
+        self.drain_deadline.correct(correction);
         self.optional.correct(correction);
     }
 }
 
 optional_fields! {
     /// Optional fields of a session that the cluster sets.
-    SessionFields {
-        /// Exits and restarts of its program.
-        history: Arc<History> = FIRST_LEVEL,
-        /// See [`Session::is_deleted`].
-        is_deleted: bool = FIRST_LEVEL,
-        /// Deadline of the drain of its agent. A copy, so that its owner gets an event.
-        drain_deadline: Deadline = FIRST_LEVEL,
-    }
+    SessionFields {}
 }
 
 /// Exits and restarts of a session's program.
@@ -238,18 +232,17 @@ pub struct History {
     pub restarts_in_a_row: u32,
     /// See [`Session::host_grant`].
     pub host: Option<HostGrant>,
+    /// Restarts in a row up to the last exit with 0. They lengthen the backoff, but do not count against `maxRestarts`.
+    pub excused_restarts: u32,
+    /// Restarts that the platform has made by itself during the current start. They are part of `restarts`.
+    pub replacements: u32,
     /// Optional fields.
     pub optional: HistoryFields,
 }
 
 optional_fields! {
     /// Optional fields of [`History`].
-    HistoryFields {
-        /// Restarts in a row up to the last exit with 0. They lengthen the backoff, but do not count against `maxRestarts`.
-        excused_restarts: u32 = FIRST_LEVEL,
-        /// Restarts that the platform has made by itself during the current start. They are part of `restarts`.
-        replacements: u32 = FIRST_LEVEL,
-    }
+    HistoryFields {}
 }
 
 /// Grant of `host/{id}` under which an exclusive session was started.
@@ -269,8 +262,6 @@ optional_fields! {
     /// Optional fields of [`HostGrant`].
     HostGrantFields {}
 }
-
-impl Correct for Arc<History> {}
 
 /// End of a session's program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -293,10 +284,7 @@ pub enum Exit {
     OutOfDisk,
 }
 
-impl Correct for Exit {}
-impl Correct for HomeName {}
-
-/// Settings of a session that its creator chooses.
+/// Settings of a session that its creator chooses. They must not contain times, because sessions share them.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct SessionOptions {
     /// Use the persistent home with the name of the template. Creation resolves it into `home`.
@@ -307,6 +295,28 @@ pub struct SessionOptions {
     pub max_duration: Option<u64>,
     /// Constraints on the agent.
     pub placement: Placement,
+    /// Exits after which the program starts again [default: none].
+    pub restart: Option<RestartPolicy>,
+    /// Number of restarts in a row after which a failure ends the session.
+    pub max_restarts: Option<u32>,
+    /// Behavior if its machine is lost [default: wait].
+    pub on_host_lost: Option<HostLostPolicy>,
+    /// Name of its persistent home.
+    pub home: Option<HomeName>,
+    /// See [`SessionOptions::is_exclusive`]. `None` takes the value of the template.
+    pub exclusive: Option<bool>,
+    /// Users and groups that may open its pages.
+    pub shared_with: Option<Audience>,
+    /// Names of the variables that its creator set. The others belong to the template and may be secret.
+    pub own_env: Vec<String>,
+    /// See [`TemplateSettings`](crate::record::TemplateSettings). Copied, because the session keeps the template's secrets.
+    pub forbids_exec: bool,
+    /// True if its template was for certain users only. The session then stays closed if the template is deleted.
+    pub is_restricted: bool,
+    /// Id of its template's lock. The session uses only homes with the same one.
+    pub lock_id: Option<Revision>,
+    /// Limit of disk space in bytes.
+    pub disk: Option<u64>,
     /// Optional fields.
     pub optional: OptionFields,
 }
@@ -314,46 +324,23 @@ pub struct SessionOptions {
 impl SessionOptions {
     /// Returns true if the home directory outlives the session.
     pub fn has_persistent_home(&self) -> bool {
-        self.optional.home.is_some()
+        self.home.is_some()
     }
 
     /// Returns true if the session moves to another agent when its own is lost or drained.
     pub fn is_movable(&self) -> bool {
-        self.optional.on_host_lost == Some(HostLostPolicy::Replace) || self.is_exclusive()
+        self.on_host_lost == Some(HostLostPolicy::Replace) || self.is_exclusive()
     }
 
     /// Returns true if at most one copy of the session may run.
     pub fn is_exclusive(&self) -> bool {
-        self.optional.exclusive == Some(true)
+        self.exclusive == Some(true)
     }
 }
 
 optional_fields! {
-    /// Optional settings of a session. They must not contain times, because sessions share them.
-    OptionFields {
-        /// Exits after which the program starts again [default: none].
-        restart: RestartPolicy = FIRST_LEVEL,
-        /// Number of restarts in a row after which a failure ends the session.
-        max_restarts: u32 = FIRST_LEVEL,
-        /// Behavior if its machine is lost [default: wait].
-        on_host_lost: HostLostPolicy = FIRST_LEVEL,
-        /// Name of its persistent home.
-        home: HomeName = FIRST_LEVEL,
-        /// See [`SessionOptions::is_exclusive`].
-        exclusive: bool = FIRST_LEVEL,
-        /// Users and groups that may open its pages.
-        shared_with: Audience = FIRST_LEVEL,
-        /// Names of the variables that its creator set. The others belong to the template and may be secret.
-        own_env: Vec<String> = FIRST_LEVEL,
-        /// See [`TemplateFields`](crate::record::TemplateFields). Copied, because the session keeps the template's secrets.
-        allow_exec: bool = FIRST_LEVEL,
-        /// True if its template was for certain users only. The session then stays closed if the template is deleted.
-        is_restricted: bool = FIRST_LEVEL,
-        /// Id of its template's lock. The session uses only homes with the same one.
-        lock_id: Revision = FIRST_LEVEL,
-        /// Limit of disk space in bytes.
-        disk: u64 = FIRST_LEVEL,
-    }
+    /// Optional fields of [`SessionOptions`].
+    OptionFields {}
 }
 
 /// A rule of sessions that becomes due with time. `crate::timers` returns the operation for each.

@@ -5,7 +5,6 @@ use regent_types::session::SessionState as StateKind;
 use regent_types::{HomeId, Revision, SessionName, StartId};
 use serde::{Deserialize, Serialize};
 
-use crate::level::FIRST_LEVEL;
 use crate::record::{Exit, Session};
 use crate::store::optional::optional_fields;
 
@@ -22,6 +21,20 @@ pub struct ReportedSession {
     pub url: Option<String>,
     /// JSON text; may be empty.
     pub metadata: String,
+    /// End of the program.
+    pub exit: Option<Exit>,
+    /// Last lines of the output of a program that failed.
+    pub last_output: Option<ArcStr>,
+    /// Home of the start.
+    pub home: Option<HomeId>,
+    /// The program has become ready.
+    pub is_ready: bool,
+    /// Condition that keeps the program from being ready.
+    pub waits_for: Option<String>,
+    /// Restarts that the platform has made by itself during this start.
+    pub replacements: u32,
+    /// Cause of the last of them.
+    pub replacement_reason: String,
     pub optional: ReportFields,
 }
 
@@ -52,26 +65,9 @@ impl ReportedStart {
     }
 }
 
-impl crate::time::Correct for HomeId {}
-
 optional_fields! {
     /// Optional fields of an agent's report about a session.
-    ReportFields {
-        /// End of the program.
-        exit: Exit = FIRST_LEVEL,
-        /// Last lines of the output of a program that failed.
-        last_output: ArcStr = FIRST_LEVEL,
-        /// Home of the start.
-        home: HomeId = FIRST_LEVEL,
-        /// The program has become ready.
-        is_ready: bool = FIRST_LEVEL,
-        /// Condition that keeps the program from being ready.
-        waits_for: String = FIRST_LEVEL,
-        /// Restarts that the platform has made by itself during this start.
-        replacements: u32 = FIRST_LEVEL,
-        /// Cause of the last of them.
-        replacement_reason: String = FIRST_LEVEL,
-    }
+    ReportFields {}
 }
 
 /// State of a session as its agent sees it.
@@ -118,7 +114,14 @@ impl SessionSummary {
             reason,
             url,
             metadata,
-            optional,
+            exit,
+            last_output: _,
+            home: _,
+            is_ready: _,
+            waits_for: _,
+            replacements,
+            replacement_reason: _,
+            optional: _,
         } = report;
         let state = match state {
             ReportedState::Running => StateKind::Running,
@@ -128,8 +131,8 @@ impl SessionSummary {
         state == self.state
             && reason.is_empty()
             && metadata.is_empty()
-            && optional.exit.is_none()
-            && optional.replacements.is_none()
+            && exit.is_none()
+            && *replacements == 0
             && start.is(self.started, self.generation)
             && url.as_deref() == self.url.as_deref()
     }
@@ -154,6 +157,13 @@ mod tests {
             reason: String::new(),
             url: Some("http://a".to_owned()),
             metadata: String::new(),
+            exit: None,
+            last_output: None,
+            home: None,
+            is_ready: false,
+            waits_for: None,
+            replacements: 0,
+            replacement_reason: String::new(),
             optional: ReportFields::default(),
         };
         assert!(summary.matches(&same));

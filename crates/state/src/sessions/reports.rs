@@ -66,17 +66,17 @@ fn count_replacements(
     session: &Session,
     report: &ReportedSession,
 ) -> Option<Arc<Session>> {
-    let total = report.optional.replacements?;
+    let total = report.replacements;
     let mut history = session.history();
-    let new = total.saturating_sub(history.optional.replacements.unwrap_or_default());
+    let new = total.saturating_sub(history.replacements);
     if new == 0 || !session.state.has_program() {
         return None;
     }
     history.restarts = history.restarts.saturating_add(new);
-    history.optional.replacements = Some(total);
-    let cause = report.optional.replacement_reason.as_deref().unwrap_or_default();
+    history.replacements = total;
+    let cause = &report.replacement_reason;
     Some(lifecycle::update(txn, session, |session| {
-        session.optional.history = Some(Arc::new(history));
+        session.history = Some(Arc::new(history));
         session.reason = cut(format!("restarted: {cause}")).into();
     }))
 }
@@ -108,7 +108,7 @@ fn apply_state(txn: &mut Txn<'_>, session: &Session, report: &ReportedSession) -
             } else {
                 &report.reason
             };
-            lifecycle::exited(txn, session, failed, Some(&report.optional), reason);
+            lifecycle::exited(txn, session, failed, Some(report), reason);
             true
         }
         (ReportedState::Running, SessionState::Hibernated { .. }) => {
@@ -116,21 +116,19 @@ fn apply_state(txn: &mut Txn<'_>, session: &Session, report: &ReportedSession) -
                 txn,
                 with_details(),
                 "running according to its agent",
-                report.optional.waits_for.as_deref(),
+                report.waits_for.as_deref(),
             );
             true
         }
-        (ReportedState::Running, SessionState::Running { is_ready: false, .. })
-            if report.optional.is_ready == Some(true) =>
-        {
+        (ReportedState::Running, SessionState::Running { is_ready: false, .. }) if report.is_ready => {
             lifecycle::running(txn, with_details(), &session.reason, None);
             true
         }
-        (ReportedState::Starting, SessionState::Running { .. }) if report.optional.waits_for.is_some() => {
+        (ReportedState::Starting, SessionState::Running { .. }) if report.waits_for.is_some() => {
             lifecycle::interrupted(
                 txn,
                 with_details(),
-                report.optional.waits_for.as_deref().unwrap_or_default(),
+                report.waits_for.as_deref().unwrap_or_default(),
             );
             true
         }
@@ -156,7 +154,7 @@ fn apply_state(txn: &mut Txn<'_>, session: &Session, report: &ReportedSession) -
                 next.restarted = false;
             }
             if let (Some(condition), SessionState::Running { is_ready: false, .. }) =
-                (&report.optional.waits_for, &session.state)
+                (&report.waits_for, &session.state)
             {
                 next.note = Some(Box::new(Note::NotReady(cut(condition.clone()))));
             }

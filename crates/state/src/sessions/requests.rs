@@ -13,7 +13,6 @@ use super::validate::{check_span, check_tags};
 use super::{eviction, exclusive, placement, quota};
 use crate::commands::{self, NewCommand};
 use crate::homes::claim::{self, Claim};
-use crate::level::FIRST_LEVEL;
 use crate::limits::MAX_GROUP_NAME;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::{Permission, exclusion};
@@ -58,22 +57,19 @@ pub struct SessionOperation {
     pub reason: String,
     /// Reject if the session has changed since this revision. Set by reconcilers.
     pub if_match: Option<Revision>,
+    /// A restart gets a new home.
+    pub empty_home: bool,
+    /// Id that the session must have. A later session of the same name then counts as not found.
+    pub id: Option<SessionId>,
+    /// A restart does not wait for the offline agent, and uses the last save.
+    pub from_save: bool,
     pub optional: RequestFields,
 }
 
 optional_fields! {
     /// Optional arguments of a request about a session.
-    RequestFields {
-        /// A restart gets a new home.
-        empty_home: bool = FIRST_LEVEL,
-        /// Id that the session must have. A later session of the same name then counts as not found.
-        id: SessionId = FIRST_LEVEL,
-        /// A restart does not wait for the offline agent, and uses the last save.
-        from_save: bool = FIRST_LEVEL,
-    }
+    RequestFields {}
 }
-
-impl crate::time::Correct for SessionId {}
 
 /// Fate of a session that is stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -119,7 +115,7 @@ pub(crate) fn patch(txn: &mut Txn<'_>, op: &PatchSession) -> Applied {
 pub(crate) fn share(txn: &mut Txn<'_>, name: &SessionName, with: &Audience, is_shared: bool) -> Applied {
     let session = find(txn, name, |session| Permission::ShareSession(session), None)?;
     let mut options = SessionOptions::clone(&session.options);
-    let mut guests = options.optional.shared_with.take().unwrap_or_default();
+    let mut guests = options.shared_with.take().unwrap_or_default();
     if is_shared {
         for user in with.users.keys() {
             guests
@@ -132,7 +128,7 @@ pub(crate) fn share(txn: &mut Txn<'_>, name: &SessionName, with: &Audience, is_s
         guests.users.retain(|user, _| !with.users.contains_key(user));
         guests.groups.retain(|group| !with.groups.contains(group));
     }
-    options.optional.shared_with = guests.non_empty();
+    options.shared_with = guests.non_empty();
     if options == *session.options {
         return Ok(session.into());
     }
@@ -209,7 +205,7 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     let session = find_target(txn, op, |session| Permission::RestartSession(session))?;
     txn.state().require_absent::<Command>(&op.command)?;
     require_restartable(txn, &session)?;
-    let is_empty = op.optional.empty_home == Some(true);
+    let is_empty = op.empty_home;
     if session.state.is_restoring() && !is_empty {
         return Err(wrong_state(
             &session,
@@ -239,7 +235,7 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
         let is_counted = matches!(session.state, SessionState::Restarting { .. });
         history.restarts = history.restarts.saturating_add((!is_counted).into());
         history.end_row();
-        session.optional.history = Some(Arc::new(history));
+        session.history = Some(Arc::new(history));
     }
     if session.waits_for_platform() {
         cancel_wait(txn, &session);
@@ -273,7 +269,7 @@ fn require_admitted(state: &State, session: &Session, agent: &AgentId) -> Result
 /// Rejects the restart of a session that was deleted or is changing its state. An ended session needs quota again.
 fn require_restartable(txn: &Txn<'_>, session: &Session) -> Result<(), Rejection> {
     let state = txn.state();
-    if session.is_deleted() {
+    if session.is_deleted {
         return Err(wrong_state(session, "it was deleted; create a new session"));
     }
     if session.state.is_settled() || session.waits_for_platform() {
@@ -326,7 +322,7 @@ pub(crate) fn end(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
 
 fn stop(txn: &mut Txn<'_>, op: &SessionOperation, ending: Ending) -> Applied {
     let mut session = find_target(txn, op, |session| Permission::DeleteSession(session))?;
-    let is_new_deletion = ending == Ending::Delete && !session.is_deleted();
+    let is_new_deletion = ending == Ending::Delete && !session.is_deleted;
     let may_run = txn
         .state()
         .lease_of_copy(&session)
@@ -335,7 +331,7 @@ fn stop(txn: &mut Txn<'_>, op: &SessionOperation, ending: Ending) -> Applied {
         txn.state().require_absent::<Command>(&op.command)?;
         let mut session = Session::clone(&session);
         let command = remove_remains(txn, &mut session, Some(&op.command));
-        session.optional.is_deleted = Some(true);
+        session.is_deleted = true;
         let session = txn.put(EventKind::SessionUpdated, session);
         return Ok(Outcome::SessionAction { session, command });
     }
@@ -368,7 +364,7 @@ fn remove_remains(txn: &mut Txn<'_>, session: &mut Session, id: Option<&CommandI
 
 /// Deletes an ended session after its retention.
 pub(crate) fn expire(txn: &mut Txn<'_>, name: &SessionName) {
-    if let Some(session) = txn.state().session(name).filter(|session| !session.is_deleted()) {
+    if let Some(session) = txn.state().session(name).filter(|session| !session.is_deleted) {
         let mut session = Session::clone(session);
         remove_remains(txn, &mut session, None);
     }
@@ -410,7 +406,7 @@ pub(crate) fn stop_live(
     reason: &str,
 ) -> Arc<Session> {
     let mut session = session.clone();
-    session.optional.is_deleted = (ending == Ending::Delete).then_some(true);
+    session.is_deleted = ending == Ending::Delete;
     let session = &session;
     let reason_or = |default| if reason.is_empty() { default } else { reason };
     let Some(agent) = session.agent.clone() else {
@@ -457,7 +453,7 @@ pub(super) fn find_target(
     permission: fn(&Session) -> Permission<'_>,
 ) -> Result<Arc<Session>, Rejection> {
     let session = txn.state().require::<Session>(&op.name)?;
-    if let Some(id) = op.optional.id.filter(|id| *id != session.id) {
+    if let Some(id) = op.id.filter(|id| *id != session.id) {
         let noun = RecordKind::Session;
         let name = format!("{} with id {id}", op.name);
         return Err(Rejection::NotFound { noun, name });

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::limits::{DEFAULT_MAX_RESTARTS, RESTART_RESET_MS, restart_backoff};
-use crate::record::{History, OptionFields, RestartPolicy, Session, SessionState, Timestamp};
+use crate::record::{History, RestartPolicy, Session, SessionOptions, SessionState, Timestamp};
 
 /// Consequence of an exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub(super) enum Decision {
 }
 
 /// Decides about an exit.
-pub(super) fn decide(options: &OptionFields, failed: bool, history: &History) -> Decision {
+pub(super) fn decide(options: &SessionOptions, failed: bool, history: &History) -> Decision {
     let is_covered = match options.restart.unwrap_or(RestartPolicy::Never) {
         RestartPolicy::Never => false,
         RestartPolicy::OnFailure => failed,
@@ -35,13 +35,12 @@ pub(super) fn decide(options: &OptionFields, failed: bool, history: &History) ->
 impl History {
     /// Returns the number of restarts since the program has last run for long, or has exited with 0.
     pub(super) fn failures_in_a_row(&self) -> u32 {
-        self.restarts_in_a_row
-            .saturating_sub(self.optional.excused_restarts.unwrap_or_default())
+        self.restarts_in_a_row.saturating_sub(self.excused_restarts)
     }
 
     pub(super) fn end_row(&mut self) {
         self.restarts_in_a_row = 0;
-        self.optional.excused_restarts = None;
+        self.excused_restarts = 0;
     }
 }
 
@@ -52,7 +51,7 @@ pub(super) fn has_run_long(state: &SessionState, now: Timestamp) -> bool {
 
 /// Begins a new row of failures, because the last run has ended in another way.
 pub(super) fn forget_failures(session: &mut Session) {
-    if let Some(history) = &mut session.optional.history {
+    if let Some(history) = &mut session.history {
         Arc::make_mut(history).end_row();
     }
 }
@@ -61,14 +60,14 @@ pub(super) fn forget_failures(session: &mut Session) {
 mod tests {
     use super::*;
 
-    fn with(policy: RestartPolicy) -> OptionFields {
-        OptionFields {
+    fn with(policy: RestartPolicy) -> SessionOptions {
+        SessionOptions {
             restart: Some(policy),
-            ..OptionFields::default()
+            ..SessionOptions::default()
         }
     }
 
-    fn decide(options: &OptionFields, failed: bool, restarts_in_a_row: u32) -> Decision {
+    fn decide(options: &SessionOptions, failed: bool, restarts_in_a_row: u32) -> Decision {
         super::decide(
             options,
             failed,
@@ -91,7 +90,7 @@ mod tests {
 
     #[test]
     fn only_always_restarts_after_success_and_never_gives_up_on_it() {
-        assert_eq!(decide(&OptionFields::default(), true, 0), Decision::End);
+        assert_eq!(decide(&SessionOptions::default(), true, 0), Decision::End);
         assert_eq!(decide(&with(RestartPolicy::OnFailure), false, 0), Decision::End);
         assert_eq!(
             decide(&with(RestartPolicy::Always), false, 99),

@@ -51,9 +51,9 @@ pub(super) fn stop_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSe
         if is_back && has_files && is_intact && !has_command && placement::fits(state, session, agent) {
             let mut session = session.with_details(report.url.as_deref(), None);
             session.agent = Some(agent.clone());
-            return lifecycle::running(txn, session, "", report.optional.waits_for.as_deref());
+            return lifecycle::running(txn, session, "", report.waits_for.as_deref());
         }
-        if !runs && !session.is_deleted() {
+        if !runs && !session.is_deleted {
             return;
         }
     }

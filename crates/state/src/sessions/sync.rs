@@ -128,7 +128,7 @@ pub(crate) fn agent_offline(txn: &mut Txn<'_>, agent: &AgentId) {
 fn is_current(session: &Session, report: &ReportedSession) -> bool {
     match report.start {
         ReportedStart::Id(id) if id.revision > session.started => {
-            id.session == session.id && report.optional.home == session.home.id()
+            id.session == session.id && report.home == session.home.id()
         }
         ReportedStart::Generation(number) if number > session.generation => true,
         start => start.is_last_of(session),

@@ -276,6 +276,7 @@ mod tests {
             used: crate::record::Usage::default(),
             created_at: Timestamp(0),
             changed: Revision(0),
+            account: None,
             optional: crate::record::UserFields::default(),
         };
         Arc::new(Event {

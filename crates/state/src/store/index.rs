@@ -199,14 +199,7 @@ impl Indexes {
             };
             change_in_set(&mut self.timers, entry(old), entry(new));
         }
-        let shared = |session: &Session| {
-            session
-                .options
-                .optional
-                .shared_with
-                .as_ref()
-                .map(|_| name.clone())
-        };
+        let shared = |session: &Session| session.options.shared_with.as_ref().map(|_| name.clone());
         change_in_set(
             &mut self.shared_sessions,
             old.and_then(shared),

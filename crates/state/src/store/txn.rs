@@ -176,7 +176,7 @@ impl<'a> Txn<'a> {
             Arc::make_mut(session).manifest.text = arcstr::ArcStr::new();
         }
         if let AnyRecord::Template(template) = &mut record {
-            Arc::make_mut(template).optional.icon = None;
+            Arc::make_mut(template).settings.icon = None;
         }
         let id = EventId(self.meta.revision, self.events);
         self.events += 1;

@@ -5,7 +5,6 @@ use regent_types::template::{ManifestSpec, Network};
 use regent_types::{Revision, TemplateName};
 use serde::{Deserialize, Serialize};
 
-use crate::level::FIRST_LEVEL;
 use crate::record::Audience;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
@@ -30,6 +29,10 @@ pub struct Template {
     pub updated_at: Timestamp,
     /// Revision of the last change.
     pub changed: Revision,
+    /// Rules of access, and defaults for its sessions.
+    pub settings: TemplateSettings,
+    /// Revision at which it first had `allowExec: false`. Tells it from a deleted template of that name, which had other secrets.
+    pub first_lock: Option<Revision>,
     /// Optional fields.
     pub optional: TemplateFields,
 }
@@ -37,9 +40,11 @@ pub struct Template {
 impl Template {
     /// Returns the id of its lock, or `None` if owners can read the files of their sessions.
     pub(crate) fn lock_id(&self) -> Option<Revision> {
-        self.optional
-            .lock_id
-            .filter(|_| self.optional.allow_exec == Some(false))
+        if self.settings.forbids_exec {
+            self.first_lock
+        } else {
+            None
+        }
     }
 }
 
@@ -55,8 +60,6 @@ pub struct SaveRules {
     /// After a loss, the home gets its last exact save, even if there is a newer one.
     pub needs_exact: bool,
 }
-
-impl Correct for Box<SaveRules> {}
 
 impl Record for Template {
     type Key = TemplateName;
@@ -84,39 +87,47 @@ impl Correct for Template {
 }
 
 optional_fields! {
-    /// Optional fields of a template: its rules of access, and the defaults for the options of its sessions.
-    TemplateFields {
-        /// See [`SessionOptions`](crate::record::SessionOptions).
-        persistent_home: bool = FIRST_LEVEL,
-        /// In milliseconds.
-        idle_timeout: u64 = FIRST_LEVEL,
-        /// See [`OptionFields`](crate::record::OptionFields).
-        restart: RestartPolicy = FIRST_LEVEL,
-        /// See [`OptionFields`](crate::record::OptionFields).
-        max_restarts: u32 = FIRST_LEVEL,
-        /// See [`OptionFields`](crate::record::OptionFields).
-        on_host_lost: HostLostPolicy = FIRST_LEVEL,
-        /// See [`OptionFields`](crate::record::OptionFields).
-        exclusive: bool = FIRST_LEVEL,
-        /// Users and groups that may use the template, besides operators [default: all].
-        allowed: Audience = FIRST_LEVEL,
-        /// Owners may start programs in their sessions and copy files [default: true].
-        allow_exec: bool = FIRST_LEVEL,
-        /// Icon as a `data:` URL. It is not part of the manifest, which sessions copy.
-        icon: ArcStr = FIRST_LEVEL,
-        /// Revision at which it first had `allow_exec: false`. Tells it from a deleted template of that name, which had other
-        /// secrets. Only the state machine sets it.
-        lock_id: Revision = FIRST_LEVEL,
-        /// See [`OptionFields`](crate::record::OptionFields).
-        disk: u64 = FIRST_LEVEL,
-        /// Rules for the saves of its homes.
-        saves: Box<SaveRules> = FIRST_LEVEL,
-        /// Each session needs a manifest of its own, with the values.
-        has_parameters: bool = FIRST_LEVEL,
-    }
+    /// Optional fields of [`Template`].
+    TemplateFields {}
 }
 
-impl TemplateFields {
+/// A template's rules of access, and the defaults for the options of its sessions.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TemplateSettings {
+    /// See [`SessionOptions`](crate::record::SessionOptions).
+    pub persistent_home: bool,
+    /// In milliseconds.
+    pub idle_timeout: Option<u64>,
+    /// See [`SessionOptions`](crate::record::SessionOptions).
+    pub restart: Option<RestartPolicy>,
+    /// See [`SessionOptions`](crate::record::SessionOptions).
+    pub max_restarts: Option<u32>,
+    /// See [`SessionOptions`](crate::record::SessionOptions).
+    pub on_host_lost: Option<HostLostPolicy>,
+    /// See [`SessionOptions`](crate::record::SessionOptions).
+    pub exclusive: bool,
+    /// Users and groups that may use the template, besides operators [default: all].
+    pub allowed: Option<Audience>,
+    /// True with `allowExec: false`: owners may neither start programs in their sessions nor copy files.
+    pub forbids_exec: bool,
+    /// Icon as a `data:` URL. It is not part of the manifest, which sessions copy.
+    pub icon: Option<ArcStr>,
+    /// See [`SessionOptions`](crate::record::SessionOptions).
+    pub disk: Option<u64>,
+    /// Rules for the saves of its homes.
+    pub saves: Option<Box<SaveRules>>,
+    /// Each session needs a manifest of its own, with the values.
+    pub has_parameters: bool,
+    /// Optional fields.
+    pub optional: TemplateSettingFields,
+}
+
+optional_fields! {
+    /// Optional fields of [`TemplateSettings`].
+    TemplateSettingFields {}
+}
+
+impl TemplateSettings {
     /// Returns the size of the icon in bytes.
     pub fn icon_bytes(&self) -> usize {
         self.icon.as_ref().map_or(0, ArcStr::len)
@@ -132,8 +143,6 @@ pub enum RestartPolicy {
     Always,
 }
 
-impl Correct for RestartPolicy {}
-
 /// Behavior of a session whose machine is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum HostLostPolicy {
@@ -144,8 +153,6 @@ pub enum HostLostPolicy {
     /// Starts on another agent if its home was protected, and waits otherwise.
     Restore,
 }
-
-impl Correct for HostLostPolicy {}
 
 /// Manifest of a template or session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -170,6 +177,10 @@ pub struct Needs {
     pub no_network: bool,
     /// It sets `security.runtime`.
     pub container_runtime: bool,
+    /// True if it has `network: public`, and does not just get that as the default.
+    pub public_network: bool,
+    /// True if it has a `podTemplate` or a `storageClass`.
+    pub pod: bool,
     /// Optional fields.
     pub optional: NeedsFields,
 }
@@ -177,12 +188,7 @@ pub struct Needs {
 optional_fields! {
     /// Optional fields of [`Needs`].
     #[derive(Copy)]
-    NeedsFields {
-        /// Set if it has `network: public`, and does not just get that as the default.
-        public_network: bool = FIRST_LEVEL,
-        /// Set if it has a `podTemplate` or a `storageClass`.
-        pod: bool = FIRST_LEVEL,
-    }
+    NeedsFields {}
 }
 
 impl From<&ManifestSpec> for Needs {
@@ -194,10 +200,9 @@ impl From<&ManifestSpec> for Needs {
             is_regent: !has_image && spec.command.first().is_some_and(|program| program == "regent"),
             no_network: spec.network == Some(Network::None),
             container_runtime: spec.security.runtime.is_some(),
-            optional: NeedsFields {
-                public_network: (spec.network == Some(Network::Public)).then_some(true),
-                pod: (!spec.pod_template.is_empty() || spec.storage_class.is_some()).then_some(true),
-            },
+            public_network: spec.network == Some(Network::Public),
+            pod: !spec.pod_template.is_empty() || spec.storage_class.is_some(),
+            optional: NeedsFields::default(),
         }
     }
 }

@@ -5,7 +5,6 @@ use std::fmt;
 use regent_types::{AgentId, TokenId, UserName};
 use serde::{Deserialize, Serialize};
 
-use crate::level::FIRST_LEVEL;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
@@ -29,6 +28,8 @@ pub struct ApiToken {
     pub created_at: Timestamp,
     /// Time of expiry. `None` means never.
     pub expires_at: Option<Timestamp>,
+    /// True if it outlives the token with which it was created.
+    pub is_permanent: bool,
     /// Optional fields.
     pub optional: TokenFields,
 }
@@ -55,10 +56,7 @@ impl Correct for ApiToken {
 
 optional_fields! {
     /// Optional fields of an API token.
-    TokenFields {
-        /// True if it outlives the token with which it was created.
-        is_permanent: bool = FIRST_LEVEL,
-    }
+    TokenFields {}
 }
 
 /// User or agent that an API token authenticates.

@@ -44,8 +44,8 @@ pub(super) fn bind(txn: &mut Txn<'_>, user: &User) {
         Some(list)
     };
     for (_, mut template) in txn.state().templates().clone() {
-        if let Some(list) = bound(template.optional.allowed.as_ref()) {
-            Arc::make_mut(&mut template).optional.allowed = Some(list);
+        if let Some(list) = bound(template.settings.allowed.as_ref()) {
+            Arc::make_mut(&mut template).settings.allowed = Some(list);
             txn.put_without_event(Arc::unwrap_or_clone(template));
         }
     }

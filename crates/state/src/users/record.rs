@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use regent_types::{ProviderName, Revision, UserId, UserName};
 
-use crate::level::FIRST_LEVEL;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
@@ -33,6 +32,8 @@ pub struct User {
     pub created_at: Timestamp,
     /// Revision of the last change.
     pub changed: Revision,
+    /// Account at an identity provider. Such a user has no password, and each sign-in sets its role and groups.
+    pub account: Option<ProviderAccount>,
     /// Optional fields.
     pub optional: UserFields,
 }
@@ -40,9 +41,9 @@ pub struct User {
 impl User {
     /// Returns the role that the user would have if no admin had lowered it.
     pub(crate) fn granted_role(&self) -> Role {
-        let account = self.optional.account.as_ref();
+        let account = self.account.as_ref();
         account
-            .and_then(|account| account.optional.granted_role)
+            .and_then(|account| account.granted_role)
             .unwrap_or(self.role)
     }
 }
@@ -73,10 +74,7 @@ impl Correct for User {
 
 optional_fields! {
     /// Optional fields of a user.
-    UserFields {
-        /// Account at an identity provider. Such a user has no password, and each sign-in sets its role and groups.
-        account: ProviderAccount = FIRST_LEVEL,
-    }
+    UserFields {}
 }
 
 /// Account of a user at an identity provider.
@@ -88,38 +86,52 @@ pub struct ProviderAccount {
     pub issuer: String,
     /// Value of the claim `sub`. If it is empty, the next account that claims the same name gets the user.
     pub subject: String,
+    /// Value of the provider's `userClaim` at the last sign-in.
+    pub claimed_name: Option<String>,
+    /// Name of the person. Neither unique nor verified.
+    pub display_name: Option<String>,
+    /// Quota of the rule that matched last. The user follows it while it has no other quota.
+    pub quota: Option<Quota>,
+    /// [Rules](crate::record::IdentityProvider::rules) under which the user has got its tokens. `None` while it is signed out.
+    pub rules: Option<Vec<u64>>,
+    /// Role of the rule that matched last.
+    pub granted_role: Option<Role>,
+    /// Highest role that an admin allows.
+    pub max_role: Option<Role>,
+    /// True once the claimed name has changed. Its user may have chosen that of another person.
+    pub is_renamed: bool,
     /// Optional fields.
     pub optional: AccountFields,
 }
 
 optional_fields! {
     /// Optional fields of [`ProviderAccount`].
-    AccountFields {
-        /// Value of the provider's `userClaim` at the last sign-in.
-        claimed_name: String = FIRST_LEVEL,
-        /// Name of the person. Neither unique nor verified.
-        display_name: String = FIRST_LEVEL,
-        /// Quota of the rule that matched last. The user follows it while it has no other quota.
-        quota: Quota = FIRST_LEVEL,
-        /// [Rules](crate::record::ProviderFields::rules) under which the user has got its tokens.
-        rules: Vec<u64> = FIRST_LEVEL,
-        /// Role of the rule that matched last.
-        granted_role: Role = FIRST_LEVEL,
-        /// Highest role that an admin allows.
-        max_role: Role = FIRST_LEVEL,
-        /// True once the claimed name has changed. Its user may have chosen that of another person.
-        is_renamed: bool = FIRST_LEVEL,
-    }
+    AccountFields {}
 }
 
 impl ProviderAccount {
+    /// Returns an account that has never signed in.
+    pub fn new(provider: ProviderName, issuer: String, subject: String) -> Self {
+        Self {
+            provider,
+            issuer,
+            subject,
+            claimed_name: None,
+            display_name: None,
+            quota: None,
+            rules: None,
+            granted_role: None,
+            max_role: None,
+            is_renamed: false,
+            optional: AccountFields::default(),
+        }
+    }
+
     /// Returns the text by which accounts are linked by name. Unicode's rules of case would admit look-alikes.
     pub(crate) fn link_name(&self) -> Option<String> {
-        self.optional.claimed_name.as_deref().map(str::to_ascii_lowercase)
+        self.claimed_name.as_deref().map(str::to_ascii_lowercase)
     }
 }
-
-impl Correct for ProviderAccount {}
 
 /// Role of a caller, in ascending order of rights.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -155,6 +167,8 @@ pub struct Quota {
     pub cpu: Option<u64>,
     /// Memory in bytes.
     pub memory: Option<u64>,
+    /// Disk space in bytes.
+    pub disk: Option<u64>,
     /// Optional fields.
     pub optional: QuotaFields,
 }
@@ -162,10 +176,7 @@ pub struct Quota {
 optional_fields! {
     /// Optional fields of [`Quota`].
     #[derive(Copy)]
-    QuotaFields {
-        /// Disk space in bytes.
-        disk: u64 = FIRST_LEVEL,
-    }
+    QuotaFields {}
 }
 
 /// Users and groups that have access to a record.
@@ -197,8 +208,3 @@ impl Audience {
         listed.is_some_and(|id| id.is_none_or(|id| id == user.id)) || !self.groups.is_disjoint(&user.groups)
     }
 }
-
-impl Correct for Audience {}
-impl Correct for UserId {}
-impl Correct for Quota {}
-impl Correct for Role {}

@@ -11,8 +11,8 @@ use regent_state::operation::{
     SessionOperation,
 };
 use regent_state::record::{
-    AgentFields, Capacity, Labels, Quota, Role, SessionOptions, Subject, TokenFields, UserFields,
-    WaiterLocation,
+    AgentFields, Capabilities, Capacity, Labels, Quota, Role, SessionOptions, Subject, TokenFields,
+    UserFields, WaiterLocation,
 };
 use regent_state::{
     Applied, Caller, Idempotency, Leadership, MAX_EVENT_BYTES, MAX_RECORDED_EACH, Meta, Operation, Outcome,
@@ -82,6 +82,7 @@ fn cluster() -> State {
             description: String::new(),
             ttl_ms: None,
             login: None,
+            is_permanent: false,
             optional: TokenFields::default(),
         };
         apply(&mut state, token("admin"), Operation::CreateToken(made)).unwrap();
@@ -145,6 +146,9 @@ fn act(
         command: CommandId::new(command).unwrap(),
         reason: String::new(),
         if_match: None,
+        empty_home: false,
+        id: None,
+        from_save: false,
         optional: RequestFields::default(),
     };
     apply(state, token(who), act(operation))
@@ -162,6 +166,7 @@ fn connect(state: &mut State, sessions: impl Iterator<Item = String>) {
         allowed_users: None,
         allowed_groups: None,
         metadata: String::new(),
+        capabilities: Capabilities::default(),
         optional: AgentFields::default(),
     };
     apply(state, token("admin"), Operation::RegisterAgent(register)).unwrap();
@@ -172,6 +177,13 @@ fn connect(state: &mut State, sessions: impl Iterator<Item = String>) {
         reason: String::new(),
         url: None,
         metadata: String::new(),
+        exit: None,
+        last_output: None,
+        home: None,
+        is_ready: false,
+        waits_for: None,
+        replacements: 0,
+        replacement_reason: String::new(),
         optional: ReportFields::default(),
     });
     let connected = AgentConnected {
@@ -219,7 +231,7 @@ fn work(state: &mut State) {
                 result: "{}".to_owned(),
                 url: None,
                 metadata: None,
-                optional: regent_state::operation::OutcomeFields::default(),
+                details: regent_state::operation::OutcomeDetails::default(),
             };
             apply(state, NODE, completed).unwrap();
         }
@@ -359,7 +371,7 @@ fn sessions_with_files_are_never_evicted() {
                 report,
                 error: String::new(),
                 retryable: false,
-                optional: regent_state::operation::OutcomeFields::default(),
+                details: regent_state::operation::OutcomeDetails::default(),
             },
         )
         .unwrap();
@@ -498,10 +510,11 @@ fn icons_are_limited_in_total_and_absent_from_events() {
             memory: 1,
             create_only: false,
             if_match: None,
-            optional: regent_state::record::TemplateFields {
+            settings: regent_state::record::TemplateSettings {
                 icon: (bytes > 0).then(|| "x".repeat(bytes).into()),
-                ..regent_state::record::TemplateFields::default()
+                ..regent_state::record::TemplateSettings::default()
             },
+            optional: regent_state::record::TemplateFields::default(),
         };
         apply(&mut state, token("admin"), Operation::PutTemplate(operation)).map(drop)
     };
@@ -511,7 +524,7 @@ fn icons_are_limited_in_total_and_absent_from_events() {
     put("b", 0).unwrap();
     for (_, event) in state.events().iter() {
         if let regent_state::AnyRecord::Template(template) = &event.record {
-            assert_eq!(template.optional.icon, None);
+            assert_eq!(template.settings.icon, None);
         }
     }
 }

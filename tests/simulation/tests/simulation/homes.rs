@@ -14,7 +14,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use regent_state::faults::{HOME_FAULT, HomeFault};
 use regent_state::operation::{CreateSession, HomePath, RequestFields, SessionOperation};
-use regent_state::record::{HostLostPolicy, OptionFields, Scheduling, SessionOptions, Tags};
+use regent_state::record::{HostLostPolicy, Scheduling, SessionOptions, Tags};
 use regent_state::{Operation, Outcome, State};
 use regent_types::{AgentId, HomeId, HomeName, SessionId, UserId};
 
@@ -172,10 +172,7 @@ impl Model {
             options: SessionOptions {
                 persistent_home: Some(kind < 2),
                 max_duration: (kind == 4).then_some(HOUR),
-                optional: OptionFields {
-                    on_host_lost: (kind == 2).then_some(HostLostPolicy::Replace),
-                    ..OptionFields::default()
-                },
+                on_host_lost: (kind == 2).then_some(HostLostPolicy::Replace),
                 ..SessionOptions::default()
             },
             queue: self.rng.random(),
@@ -186,9 +183,9 @@ impl Model {
             return;
         };
         let predecessor = before.filter(|ended| {
-            !ended.is_deleted() && !ended.options.has_persistent_home() && ended.user_id == session.user_id
+            !ended.is_deleted && !ended.options.has_persistent_home() && ended.user_id == session.user_id
         });
-        let files = match (&session.options.optional.home, predecessor) {
+        let files = match (&session.options.home, predecessor) {
             (Some(home), _) => Files::Named(session.user_id, home.clone()),
             (None, Some(ended)) => self.beliefs.files_of[&ended.id].clone(),
             (None, None) => Files::OfSession(session.id),
@@ -202,6 +199,9 @@ impl Model {
             command: self.cluster.command_id(),
             reason: String::new(),
             if_match: None,
+            empty_home: false,
+            id: None,
+            from_save: false,
             optional: RequestFields::default(),
         }
     }
@@ -223,7 +223,7 @@ impl Model {
 
     fn restart(&mut self, name: &str, is_empty: bool) {
         let mut request = self.request(name);
-        request.optional.empty_home = Some(is_empty);
+        request.empty_home = is_empty;
         let Ok(Outcome::SessionAction { session, .. }) =
             self.cluster.apply(Operation::RestartSession(request))
         else {

@@ -5,7 +5,7 @@
 
 use axum::http::Uri;
 use regent_state::operation::{
-    CommandReport, OutcomeFields, ReportFields, ReportSession, ReportedHome, ReportedSession, ReportedStart,
+    CommandReport, OutcomeDetails, ReportFields, ReportSession, ReportedHome, ReportedSession, ReportedStart,
     ReportedState,
 };
 use regent_state::{Operation, Outcome, Rejection, State, limits, record};
@@ -59,7 +59,7 @@ impl Connection {
             AgentFrame::HomeSize(HomeSize { home_id: home, bytes }) => {
                 if state
                     .home(&home)
-                    .is_some_and(|home| !home.is_temporary() && home.optional.bytes != Some(bytes))
+                    .is_some_and(|home| !home.is_temporary() && home.bytes != Some(bytes))
                 {
                     let agent = self.params.agent.clone();
                     self.report(
@@ -100,6 +100,13 @@ impl Connection {
             reason: progress.message.chars().take(MAX_PROGRESS).collect(),
             url: None,
             metadata: String::new(),
+            exit: None,
+            last_output: None,
+            home: None,
+            is_ready: false,
+            waits_for: None,
+            replacements: 0,
+            replacement_reason: String::new(),
             optional: ReportFields::default(),
         };
         self.report(
@@ -128,11 +135,11 @@ impl Connection {
             result: stored_json(result),
             url: result["url"].as_str().and_then(http_url),
             metadata: in_result.map(stored_json).or(metadata),
-            optional: OutcomeFields {
+            details: OutcomeDetails {
                 waits_for: result["waitsFor"]
                     .as_str()
                     .map(|text| limits::cut(text.to_owned())),
-                ..OutcomeFields::default()
+                ..OutcomeDetails::default()
             },
         };
         self.report(subject, completed);
@@ -148,10 +155,10 @@ impl Connection {
                 report,
                 error,
                 retryable,
-                optional: OutcomeFields {
-                    is_home_missing: failed.home_missing.then_some(true),
-                    is_waiting: failed.waiting.then_some(true),
-                    waits_for: None,
+                details: OutcomeDetails {
+                    is_home_missing: failed.home_missing,
+                    is_waiting: failed.waiting,
+                    ..OutcomeDetails::default()
                 },
             },
         );
@@ -255,16 +262,13 @@ impl Connection {
         let agent = self.params.agent.clone();
         let problem = heartbeat.problem.map(limits::cut);
         self.effects.extend(heartbeat.disk.map(Effect::RecordDisk));
-        if heartbeat.shutting_down && state.agent(&agent).is_some_and(|known| !known.is_shutting_down()) {
+        if heartbeat.shutting_down && state.agent(&agent).is_some_and(|known| !known.is_shutting_down) {
             self.report(
                 ReportSubject::Agent,
                 Operation::AgentShuttingDown(agent.clone(), epoch),
             );
         }
-        if state
-            .agent(&agent)
-            .is_some_and(|known| known.optional.problem != problem)
-        {
+        if state.agent(&agent).is_some_and(|known| known.problem != problem) {
             self.report(
                 ReportSubject::Agent,
                 Operation::AgentHealth {
@@ -405,20 +409,20 @@ pub(crate) fn reported(report: SessionReport) -> ReportedSession {
         reason: report.reason,
         url: report.url.as_deref().and_then(http_url),
         metadata: metadata.map(stored_json).unwrap_or_default(),
-        optional: ReportFields {
-            home: report.home_id,
-            exit,
-            last_output: report.last_output.map(Into::into),
-            is_ready: report.ready.then_some(true),
-            waits_for: report.waits_for.map(limits::cut),
-            replacements: report
-                .replacements
-                .as_ref()
-                .map(|replacements| replacements.count),
-            replacement_reason: report
-                .replacements
-                .map(|replacements| limits::cut(replacements.reason)),
-        },
+        home: report.home_id,
+        exit,
+        last_output: report.last_output.map(Into::into),
+        is_ready: report.ready,
+        waits_for: report.waits_for.map(limits::cut),
+        replacements: report
+            .replacements
+            .as_ref()
+            .map_or(0, |replacements| replacements.count),
+        replacement_reason: report
+            .replacements
+            .map(|replacements| limits::cut(replacements.reason))
+            .unwrap_or_default(),
+        optional: ReportFields::default(),
     }
 }
 

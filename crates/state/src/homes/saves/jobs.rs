@@ -162,7 +162,7 @@ impl State {
             duty,
             repository: repository.and_then(|id| self.repository_key(id)),
             exclude: self.exclusions(home),
-            assignment: home.record.assignment(),
+            assignment: home.record.assignment,
             origin: Revision(0),
             max_bytes: MAX_SAVE_BYTES,
             urgent: saves.is_requested() || saves.target().is_some() || saves.requests.revert_to.is_some(),

@@ -17,7 +17,7 @@ use crate::store::txn::Txn;
 impl State {
     /// Returns true if a repository takes no more files, because its payer has stored too much.
     pub fn exceeds_store_quota(&self, repository: &Repository) -> bool {
-        let payer = repository.optional.payer;
+        let payer = repository.payer;
         let Some(quota) = self.quota_at_limit(payer) else {
             return false;
         };
@@ -27,7 +27,7 @@ impl State {
 
     /// Returns true if a user is at her limit, and a new repository would free at least half of this one.
     pub(super) fn is_worth_replacing(&self, repository: &Repository, saves: &Saves) -> bool {
-        let Some(quota) = self.quota_at_limit(repository.optional.payer) else {
+        let Some(quota) = self.quota_at_limit(repository.payer) else {
             return false;
         };
         let Some(latest) = saves
@@ -63,7 +63,7 @@ impl State {
     /// Returns the disk quota of a user if her repositories have reached their limit.
     pub fn quota_at_limit(&self, payer: Option<UserId>) -> Option<u64> {
         let user = self.users().values().find(|user| Some(user.id) == payer)?;
-        let quota = user.quota.optional.disk?.max(MIN_REPOSITORY_BYTES);
+        let quota = user.quota.disk?.max(MIN_REPOSITORY_BYTES);
         (sum(self.paid_by(payer)) >= quota.saturating_mul(STORE_QUOTA_FACTOR)).then_some(quota)
     }
 
@@ -71,7 +71,7 @@ impl State {
         self.repositories()
             .values()
             .map(AsRef::as_ref)
-            .filter(move |one| one.optional.payer == payer)
+            .filter(move |one| one.payer == payer)
     }
 }
 
@@ -110,7 +110,7 @@ pub(super) fn make_room(txn: &mut Txn<'_>, user: UserId) -> bool {
     for id in retired.map(|one| one.id.clone()).collect::<Vec<_>>() {
         is_changed |= stores::update(txn, &id, |repository| {
             repository.delete_at = Some(now.after(0));
-            repository.optional.payer = None;
+            repository.payer = None;
         });
     }
     is_changed

@@ -154,7 +154,7 @@ pub(super) fn copy(
     label: Option<(SnapshotKind, &str)>,
 ) -> Arc<Home> {
     home.created_at = txn.now();
-    home.optional.bytes = Some(save.bytes);
+    home.bytes = Some(save.bytes);
     let home = put(txn, home);
     let empty = Saves::new(home.id, source.writer.clone(), source.profile.clone());
     change(txn, &empty, |_, saves| {

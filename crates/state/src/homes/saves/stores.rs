@@ -35,7 +35,7 @@ impl State {
     /// Returns the members that have a store.
     pub fn stores(&self) -> impl Iterator<Item = (NodeId, &Store)> {
         let live = self.members().values().filter(|member| member.is_live());
-        live.filter_map(|member| Some((member.id, member.optional.store.as_ref()?)))
+        live.filter_map(|member| Some((member.id, member.store.as_ref()?)))
     }
 
     fn online_stores(&self) -> impl Iterator<Item = &Store> {
@@ -118,12 +118,12 @@ pub(crate) fn set(
     if let Some(store) = store.filter(|store| store.problem.is_none()) {
         awaited::add(txn, &store.id);
     }
-    member.optional.store = store.cloned();
+    member.store = store.cloned();
     if store.is_some_and(|store| store.problem.is_some()) {
         let deadline = txn.now().after(STORE_REPLACE_TIMEOUT_MS);
-        member.optional.store_replaced_at.get_or_insert(deadline);
+        member.store_replaced_at.get_or_insert(deadline);
     } else {
-        member.optional.store_replaced_at = None;
+        member.store_replaced_at = None;
     }
     Ok(txn.put(EventKind::MemberUpdated, member).into())
 }
@@ -139,7 +139,7 @@ pub(super) fn create(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) -> Op
         .repositories()
         .iter()
         .filter_map(|id| state.repository(id))
-        .find(|earlier| !is_rescue && earlier.is_of(saves.id) && earlier.optional.is_exposed.is_none());
+        .find(|earlier| !is_rescue && earlier.is_of(saves.id) && !earlier.is_exposed);
     let series = match earlier {
         Some(earlier) => earlier.id.series().to_owned(),
         None => format!("{}-{}", saves.id, txn.revision()),
@@ -153,10 +153,9 @@ pub(super) fn create(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) -> Op
         bytes: 0,
         is_damaged: false,
         delete_at: None,
-        optional: RepositoryFields {
-            is_exposed: is_rescue.then_some(true),
-            payer: home.record.user_id,
-        },
+        is_exposed: is_rescue,
+        payer: home.record.user_id,
+        optional: RepositoryFields::default(),
     };
     let mut stores = state.store_map(txn.now().0).choose(&repository);
     if stores.is_empty() {
@@ -203,7 +202,7 @@ pub(super) fn update(txn: &mut Txn<'_>, id: &RepositoryId, edit: impl FnOnce(&mu
     let mut new = Repository::clone(old);
     edit(&mut new);
     let owner = new.homes.first().and_then(|home| txn.state().home(home)?.user_id);
-    new.optional.payer = owner.or(new.optional.payer);
+    new.payer = owner.or(new.payer);
     (new != **old).then(|| txn.put_without_event(new)).is_some()
 }
 

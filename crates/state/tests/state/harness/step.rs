@@ -13,15 +13,15 @@ use std::fmt::Write as _;
 use regent_state::operation::{
     AdmitMember, AgentConnected, AuditedRequest, Campaign, CommandReport, CreateCommand, CreateSession,
     CreateToken, CreateUser, HomePath, InitCluster, JobResult, LinkAccounts, LinkedUsers, NameClaim,
-    OutcomeFields, PatchFields, PatchSession, PutTemplate, RegisterAgent, ReportFields, ReportJob,
+    OutcomeDetails, PatchFields, PatchSession, PutTemplate, RegisterAgent, ReportFields, ReportJob,
     ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState, RequestFields, SaveRequest,
     SessionOperation,
 };
 use regent_state::record::{
-    AgentFields, Audience, Capacity, CapacityFields, HostLostPolicy, JoinScope, Labels, Manifest, Needs,
-    OptionFields, Payload, Placement, PlacementFields, ProviderFields, Quota, QuotaFields, RecoveryKey,
+    AgentFields, Audience, Capabilities, Capacity, CapacityFields, HostLostPolicy, JoinScope, Labels,
+    Manifest, Needs, Payload, Placement, PlacementFields, ProviderFields, Quota, QuotaFields, RecoveryKey,
     RestartPolicy, Role, Scheduling, SessionOptions, Store, StoreFields, Subject, TemplateFields,
-    TemplateKind, TokenFields, UserFields, WaiterLocation,
+    TemplateKind, TemplateSettings, TokenFields, UserFields, WaiterLocation,
 };
 use regent_state::{Caller, Idempotency, Leadership, Operation, Permission, policy};
 use regent_types::save::Duty;
@@ -203,6 +203,7 @@ fn make_token(world: &mut World, id: &str, subject: Subject) -> String {
         description: String::new(),
         ttl_ms: None,
         login: None,
+        is_permanent: false,
         optional: TokenFields::default(),
     };
     world.caller = Caller::Token(token("admin"));
@@ -501,8 +502,8 @@ fn manifest(text: &str) -> Manifest {
     }
 }
 
-fn options(step: &Step<'_>) -> OptionFields {
-    OptionFields {
+fn options(step: &Step<'_>) -> SessionOptions {
+    SessionOptions {
         restart: step.raw("restart").map(|policy| match policy {
             "never" => RestartPolicy::Never,
             "on-failure" => RestartPolicy::OnFailure,
@@ -515,7 +516,7 @@ fn options(step: &Step<'_>) -> OptionFields {
             .then_some(HostLostPolicy::Replace)
             .or(step.flag("restore").then_some(HostLostPolicy::Restore)),
         exclusive: step.flag("exclusive").then_some(true),
-        ..OptionFields::default()
+        ..SessionOptions::default()
     }
 }
 
@@ -592,6 +593,9 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
         ),
         reason: step.text("reason", ""),
         if_match: step.number("if-match").map(Revision),
+        empty_home: false,
+        id: None,
+        from_save: false,
         optional: RequestFields::default(),
     };
     let agent_of = |id: &CommandId| match step.raw("agent") {
@@ -694,6 +698,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 description: String::new(),
                 ttl_ms: None,
                 login: None,
+                is_permanent: false,
                 optional: TokenFields::default(),
             };
             let join = hash(step.raw("token").unwrap_or("none"));
@@ -733,9 +738,8 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 description: String::new(),
                 ttl_ms: step.number("ttl"),
                 login: step.raw("login").map(str::to_owned),
-                optional: TokenFields {
-                    is_permanent: step.flag("permanent").then_some(true),
-                },
+                is_permanent: step.flag("permanent"),
+                optional: TokenFields::default(),
             };
             let by_node = op.login.is_some();
             (Operation::CreateToken(op), by_node)
@@ -754,14 +758,15 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 memory: step.number("memory").unwrap_or(1 << 20),
                 create_only: step.flag("create-only"),
                 if_match: step.number("if-match").map(Revision),
-                optional: TemplateFields {
+                settings: TemplateSettings {
                     idle_timeout: step.number("idle"),
                     restart: options(step).restart,
                     allowed: audience(step).non_empty(),
-                    has_parameters: step.flag("parameters").then_some(true),
-                    allow_exec: step.flag("no-exec").then_some(false),
-                    ..TemplateFields::default()
+                    has_parameters: step.flag("parameters"),
+                    forbids_exec: step.flag("no-exec"),
+                    ..TemplateSettings::default()
                 },
+                optional: TemplateFields::default(),
             });
             (op, false)
         }
@@ -781,18 +786,16 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 allowed_users: users(step),
                 allowed_groups: groups(step),
                 metadata: "{}".to_owned(),
-                optional: AgentFields {
+                capabilities: Capabilities {
                     machine: step.raw("machine").map(str::to_owned),
-                    is_low_on_disk: None,
-                    is_shutting_down: None,
-                    problem: None,
-                    isolation: None,
                     runs: step
                         .raw("runs")
                         .map(|runs| runs.split(',').map(template_kind).collect()),
                     host_timeout: step.number("host-timeout"),
                     home_storage: step.raw("storage").map(str::to_owned),
+                    ..Capabilities::default()
                 },
+                optional: AgentFields::default(),
             };
             (Operation::RegisterAgent(op), false)
         }
@@ -1028,11 +1031,11 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                         optional: PlacementFields::default(),
                     },
                     persistent_home: step.flag("persistent").then_some(true),
-                    optional: options(step),
+                    ..options(step)
                 },
             };
-            op.options.optional.disk = step.number("disk");
-            op.options.optional.home = step.raw("home").map(|name| name.parse().unwrap());
+            op.options.disk = step.number("disk");
+            op.options.home = step.raw("home").map(|name| name.parse().unwrap());
             let current = state
                 .template(&op.template)
                 .map_or(Revision(0), |template| template.changed);
@@ -1069,8 +1072,8 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
         "end-session" => (Operation::EndSession(action()), true),
         "restart" => {
             let mut op = action();
-            op.optional.from_save = step.flag("from-save").then_some(true);
-            op.optional.empty_home = step.flag("empty-home").then_some(true);
+            op.from_save = step.flag("from-save");
+            op.empty_home = step.flag("empty-home");
             (Operation::RestartSession(op), false)
         }
         "trash-home" => (Operation::TrashHome(home_path(step)), false),
@@ -1185,19 +1188,18 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     reason: step.text("reason", ""),
                     url: step.raw("url").map(str::to_owned),
                     metadata: step.text("metadata", ""),
-                    optional: ReportFields {
-                        exit: step.raw("exit").map(|exit| match exit {
-                            "disk" => regent_state::record::Exit::OutOfDisk,
-                            "fenced" => regent_state::record::Exit::Fenced,
-                            code => regent_state::record::Exit::Code(code.parse().unwrap()),
-                        }),
-                        last_output: None,
-                        replacements: step.raw("replacements").map(|count| count.parse().unwrap()),
-                        replacement_reason: step.raw("replacements").map(|_| "evicted".to_owned()),
-                        home: None,
-                        is_ready: step.flag("ready").then_some(true),
-                        waits_for: outcome(step).waits_for,
-                    },
+                    exit: step.raw("exit").map(|exit| match exit {
+                        "disk" => regent_state::record::Exit::OutOfDisk,
+                        "fenced" => regent_state::record::Exit::Fenced,
+                        code => regent_state::record::Exit::Code(code.parse().unwrap()),
+                    }),
+                    last_output: None,
+                    replacements: step.raw("replacements").map_or(0, |count| count.parse().unwrap()),
+                    replacement_reason: step.raw("replacements").map_or("", |_| "evicted").to_owned(),
+                    home: None,
+                    is_ready: step.flag("ready"),
+                    waits_for: outcome(step).waits_for,
+                    optional: ReportFields::default(),
                 },
             };
             (Operation::ReportSession(op), true)
@@ -1251,7 +1253,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 result: step.text("result", "{}"),
                 url: step.raw("url").map(str::to_owned),
                 metadata: step.raw("metadata").map(str::to_owned),
-                optional: outcome(step),
+                details: outcome(step),
             };
             (op, true)
         }
@@ -1267,7 +1269,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 },
                 error: step.text("error", "broken"),
                 retryable: step.flag("retryable"),
-                optional: outcome(step),
+                details: outcome(step),
             };
             (op, true)
         }
@@ -1328,6 +1330,8 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     .raw("secret")
                     .map(|text| regent_state::record::ClientSecret(text.to_owned())),
                 changed: Revision(0),
+                device_client_secret: None,
+                rules: Vec::new(),
                 optional: ProviderFields::default(),
             };
             (Operation::PutProvider(provider), false)
@@ -1390,10 +1394,14 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                         .unwrap_or_default(),
                     provider,
                     subject: step.text("subject", "1"),
-                    optional: regent_state::record::AccountFields {
-                        claimed_name: Some(name.clone()),
-                        ..Default::default()
-                    },
+                    claimed_name: Some(name.clone()),
+                    display_name: None,
+                    quota: None,
+                    rules: None,
+                    granted_role: None,
+                    max_role: None,
+                    is_renamed: false,
+                    optional: regent_state::record::AccountFields::default(),
                 },
                 verified_with: Revision(step.number("verified-with").unwrap_or(current)),
                 name: match (name.parse(), step.flag("contested")) {
@@ -1547,11 +1555,12 @@ fn capacity(step: &Step<'_>) -> Capacity {
     }
 }
 
-fn outcome(step: &Step<'_>) -> OutcomeFields {
-    OutcomeFields {
+fn outcome(step: &Step<'_>) -> OutcomeDetails {
+    OutcomeDetails {
         waits_for: step.raw("waits-for").map(|_| step.text("waits-for", "")),
-        is_home_missing: step.flag("home-missing").then_some(true),
-        is_waiting: step.flag("waiting").then_some(true),
+        is_home_missing: step.flag("home-missing"),
+        is_waiting: step.flag("waiting"),
+        ..OutcomeDetails::default()
     }
 }
 
@@ -1560,9 +1569,8 @@ fn quota(step: &Step<'_>) -> Quota {
         sessions: step.number("sessions").map(|n| u32::try_from(n).unwrap()),
         cpu: step.number("cpu"),
         memory: step.number("memory"),
-        optional: QuotaFields {
-            disk: step.number("disk"),
-        },
+        disk: step.number("disk"),
+        optional: QuotaFields::default(),
     }
 }
 
@@ -1593,6 +1601,13 @@ fn reported_session(text: &str) -> ReportedSession {
         reason: String::new(),
         url: None,
         metadata: String::new(),
+        exit: None,
+        last_output: None,
+        home: None,
+        is_ready: false,
+        waits_for: None,
+        replacements: 0,
+        replacement_reason: String::new(),
         optional: ReportFields::default(),
     }
 }

@@ -265,7 +265,7 @@ fn repository_of_a_deleted_home_counts_for_the_owner_of_its_copy() {
         &mut world,
         "stop s command=c2; obey a; work a; user bob; copy-home demo copy; assign-home copy to=bob",
     );
-    let payer = |world: &World| world.state.repository(&id).unwrap().optional.payer;
+    let payer = |world: &World| world.state.repository(&id).unwrap().payer;
     let owner = world.state.home(&original).unwrap().user_id;
     assert_eq!(payer(&world), owner);
     run(&mut world, "delete-home demo; obey a");

@@ -8,7 +8,7 @@ use regent_agent::execute::journal::Outcome as RunOutcome;
 use regent_runtime::{Exit, HomeReport, Observed, ObservedState, StartSpec};
 use regent_server::translation;
 use regent_state::operation::{AgentConnected, CommandReport, RegisterAgent, ReportSession, ReportedHome};
-use regent_state::record::{AgentFields, Capacity, Labels, WaiterLocation};
+use regent_state::record::{AgentFields, Capabilities, Capacity, Labels, WaiterLocation};
 use regent_state::{Operation, Outcome};
 use regent_types::frame::{AgentFrame, CommandFrame, Hello, PROTOCOL, ServerFrame, Welcome};
 use regent_types::{
@@ -49,6 +49,7 @@ impl Agent {
             allowed_users: None,
             allowed_groups: None,
             metadata: String::new(),
+            capabilities: Capabilities::default(),
             optional: AgentFields::default(),
         };
         cluster.apply(Operation::RegisterAgent(registration)).unwrap();
@@ -301,13 +302,13 @@ impl Agent {
                 result: String::new(),
                 url: None,
                 metadata: None,
-                optional: regent_state::operation::OutcomeFields::default(),
+                details: regent_state::operation::OutcomeDetails::default(),
             },
             AgentFrame::Failed(failed) => Operation::CommandFailed {
                 report: report(failed.command_id, failed.run),
                 error: failed.error,
                 retryable: failed.retryable,
-                optional: regent_state::operation::OutcomeFields::default(),
+                details: regent_state::operation::OutcomeDetails::default(),
             },
             AgentFrame::Status(status) => Operation::ReportSession(ReportSession {
                 agent,

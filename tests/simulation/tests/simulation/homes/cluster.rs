@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::str::FromStr;
 
 use regent_state::operation::{CreateUser, InitCluster, PutTemplate};
-use regent_state::record::{Manifest, Needs, Quota, Role, TemplateFields, UserFields};
+use regent_state::record::{Manifest, Needs, Quota, Role, TemplateFields, TemplateSettings, UserFields};
 use regent_state::{Applied, Caller, Leadership, Meta, Operation, Request, RestorePlan, State};
 use regent_types::{CommandId, NodeId, Revision};
 
@@ -45,10 +45,6 @@ impl Cluster {
                 text: text.to_string().into(),
                 needs: Needs::default(),
             };
-            let optional = TemplateFields {
-                allow_exec: Some(name == "open"),
-                ..TemplateFields::default()
-            };
             let template = PutTemplate {
                 name: parse(name),
                 manifest,
@@ -56,7 +52,11 @@ impl Cluster {
                 memory: 1,
                 create_only: true,
                 if_match: None,
-                optional,
+                settings: TemplateSettings {
+                    forbids_exec: name != "open",
+                    ..TemplateSettings::default()
+                },
+                optional: TemplateFields::default(),
             };
             cluster.apply(Operation::PutTemplate(template)).unwrap();
         }

@@ -116,7 +116,7 @@ fn fit_home(txn: &Txn<'_>, id: HomeId, stored: &Home) -> Home {
         *since = txn.now();
     }
 
-    if let Some(owner) = home.optional.lost_owner.take() {
+    if let Some(owner) = home.lost_owner.take() {
         home.user_id = Some(owner.user);
         home.name = owner.home;
         home.state = HomeState::Persistent;
@@ -212,7 +212,7 @@ fn add_late_saves(
 
 /// Returns false if the saves of a manifest would get other readers in a home, or a timer that they did not have.
 fn can_take_saves(home: &Home, stored: &Home) -> bool {
-    let rights = |home: &Home| (home.user_id, home.is_locked, home.optional.lock_id);
+    let rights = |home: &Home| (home.user_id, home.is_locked, home.lock_id);
     let adds_timer = home.kept_until().is_some() && stored.kept_until().is_none();
     rights(home) == rights(stored) && !adds_timer
 }
@@ -253,7 +253,7 @@ fn merge_repository(txn: &mut Txn<'_>, stored: &Repository) {
     };
     repository.head = repository.head.max(stored.head.clone());
     repository.bytes = repository.bytes.max(stored.bytes);
-    repository.optional.is_exposed = repository.optional.is_exposed.or(stored.optional.is_exposed);
+    repository.is_exposed |= stored.is_exposed;
     // The stores that made those copies needless may be lost.
     repository.surplus.clear();
     for (store, mirror) in &stored.mirrors {

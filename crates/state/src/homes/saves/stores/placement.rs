@@ -53,11 +53,11 @@ impl State {
     pub fn store_map(&self, now: u64) -> StoreMap<'_> {
         let mut stores = BTreeMap::<_, StoreFacts<'_>>::new();
         for member in self.members().values().filter(|member| member.is_live()) {
-            let Some(store) = &member.optional.store else {
+            let Some(store) = &member.store else {
                 continue;
             };
-            let is_leaving = member.optional.leaves_until.is_some_and(|until| now < until.0);
-            let is_replaced = member.optional.store_replaced_at.is_some_and(|at| at.0 <= now);
+            let is_leaving = member.leaves_until.is_some_and(|until| now < until.0);
+            let is_replaced = member.store_replaced_at.is_some_and(|at| at.0 <= now);
             let facts = stores.entry(&store.id).or_default();
             facts.machines.extend(store.machine.as_deref());
             facts.stays |= !is_leaving && !is_replaced;

@@ -6,7 +6,6 @@ use regent_types::id::FileName;
 use regent_types::{HomeId, RepositoryId, Revision, StoreId, UserId};
 use serde::{Deserialize, Serialize};
 
-use crate::level::FIRST_LEVEL;
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline};
@@ -31,17 +30,16 @@ pub struct Repository {
     pub is_damaged: bool,
     /// Time from which nodes delete it. Set when the last home leaves; no home can return then.
     pub delete_at: Option<Deadline>,
+    /// True if later repositories must not get its password, because a former owner or a rescuing agent knows that.
+    pub is_exposed: bool,
+    /// User against whose quota it counts until it is deleted.
+    pub payer: Option<UserId>,
     pub optional: RepositoryFields,
 }
 
 optional_fields! {
     /// Optional fields of a repository.
-    RepositoryFields {
-        /// Set if later repositories must not get its password, because a former owner or a rescuing agent knows that.
-        is_exposed: bool = FIRST_LEVEL,
-        /// User against whose quota it counts until it is deleted.
-        payer: UserId = FIRST_LEVEL,
-    }
+    RepositoryFields {}
 }
 
 impl Repository {
@@ -128,5 +126,3 @@ optional_fields! {
     /// Optional fields of a store.
     StoreFields {}
 }
-
-impl Correct for Store {}

@@ -57,12 +57,8 @@ pub(crate) fn retire_member(txn: &mut Txn<'_>, id: NodeId, unreachable: &[NodeId
     let mut member = members::find(txn, id)?;
     let state = txn.state();
     let now = txn.now();
-    let is_online = member
-        .optional
-        .store
-        .as_ref()
-        .is_some_and(|store| store.problem.is_none());
-    let is_leaving = member.optional.leaves_until.is_some_and(|until| until > now);
+    let is_online = member.store.as_ref().is_some_and(|store| store.problem.is_none());
+    let is_leaving = member.leaves_until.is_some_and(|until| until > now);
 
     let remaining = if !is_online || unreachable.contains(&id) {
         0
@@ -77,7 +73,7 @@ pub(crate) fn retire_member(txn: &mut Txn<'_>, id: NodeId, unreachable: &[NodeId
         all.len()
     };
     if remaining > 0 {
-        member.optional.leaves_until = Some(now.after(STORE_LEAVE_TIMEOUT_MS));
+        member.leaves_until = Some(now.after(STORE_LEAVE_TIMEOUT_MS));
         txn.put_without_event(member);
         return Ok(Outcome::Count(remaining as u64));
     }
