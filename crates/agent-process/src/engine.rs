@@ -129,10 +129,8 @@ impl Engine {
 
     /// Fails unless a sandbox has worked since the agent started. No session starts before that.
     fn probe_once(&self) -> Result<(), RuntimeError> {
-        if let Some(sandboxes) = self
-            .sandboxes
-            .as_ref()
-            .filter(|_| !self.is_probed.load(Ordering::Relaxed))
+        if let Some(sandboxes) = &self.sandboxes
+            && !self.is_probed.load(Ordering::Relaxed)
         {
             self.probe(sandboxes.unassigned_user())
                 .map_err(io_error("cannot run sessions in a sandbox"))?;
@@ -146,9 +144,11 @@ impl Engine {
             files::check_writable(&self.layout.data().join(folder))
                 .map_err(io_error("the data folder is unusable"))?;
         }
-        let sandboxes = self.sandboxes.as_ref().filter(|_| thorough);
-        let probed = sandboxes.map_or(Ok(()), |sandboxes| self.probe(sandboxes.unassigned_user()));
-        probed.map_err(io_error("cannot run sessions in a sandbox"))
+        if thorough && let Some(sandboxes) = &self.sandboxes {
+            self.probe(sandboxes.unassigned_user())
+                .map_err(io_error("cannot run sessions in a sandbox"))?;
+        }
+        Ok(())
     }
 
     pub(crate) fn take_over(&self, token: FencingToken) -> Result<(), RuntimeError> {
@@ -322,7 +322,10 @@ impl Engine {
         let addresses = self.listeners.addresses(session, start_id, target, || {
             // A program that listens on `PORT` is also reached by the port that its template names.
             let of_template = launch.spec.port.as_ref().and_then(|port| port.container_port);
-            let ports = std::iter::once(port).chain(launch.port.filter(|_| Some(port) == of_template));
+            let mut ports = vec![port];
+            if Some(port) == of_template {
+                ports.extend(launch.port);
+            }
             let members = Family::of(launch.shim)
                 .members()
                 .map_err(io_error("cannot read /proc"))?;

@@ -103,7 +103,10 @@ impl BoundedLog {
                 self.file = Some(file);
                 self.written += self.buffer.len() as u64;
             }
-            Err(error) => (self.failure, self.in_line) = (Some(error), false),
+            Err(error) => {
+                self.failure = Some(error);
+                self.in_line = false;
+            }
         }
         self.buffer.clear();
     }

@@ -142,7 +142,8 @@ impl<'a> Parent<'a> {
                 self.hung_up.push((pid, Instant::now() + HANGUP_GRACE));
             }
         }
-        if let Some(listener) = self.listener.as_ref().filter(|_| ready[N + 1])
+        if let Some(listener) = &self.listener
+            && ready[N + 1]
             && let Ok(socket) =
                 rustix::net::accept_with(listener, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)
         {

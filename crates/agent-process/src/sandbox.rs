@@ -10,6 +10,13 @@
 //! An exclusive session has its watchdog (`guard`) between the shim and bwrap, where its programs cannot see it. When the
 //! watchdog ends, a parent-death signal kills bwrap, which is process 1 of a PID namespace around the sandbox.
 //!
+//! The shim and process 1 (`init`) take turns over a channel to start a sandbox:
+//!
+//! 1. The shim sends the launch record, the session's socket, and the machine's `hosts` and `resolv.conf`.
+//! 2. Process 1 replies with its DNS sockets and its `/proc/sys`, and goes on to complete the sandbox.
+//! 3. The shim sets up quotas, network and control groups, and then permits the start.
+//! 4. Process 1 drops its privileges, starts the program, and replies with the program's pidfd.
+//!
 //! This module is the shim's side. Invariant: the program starts only after every step has succeeded, and the sandbox ends
 //! with its shim.
 
@@ -67,7 +74,7 @@ pub(crate) struct Sandbox {
     pub(crate) watchdog: Option<Pid>,
     /// Exit status of the program, after it has ended.
     pub(crate) status: Option<ExitStatus>,
-    /// Channel to the first process. `None` after that has ended.
+    /// Channel to the first process. `None` after that process has ended.
     channel: Option<OwnedFd>,
     slirp: Option<Slirp>,
 }
@@ -83,67 +90,22 @@ impl Sandbox {
         output: &mut PipeReader,
     ) -> Result<Self, Failure> {
         let owner = folder_name(&launch.spec.home_owner());
-        let mut shares = quotas::Shares::new();
+        let mut shares = Vec::new();
         if let User::Mapped(_) = plan.user {
             let peers = plan.quotas.join(&owner);
             shares = quotas::enter(plan, &peers, launch.shim)
                 .map_err(failed("cannot create the sandbox: cannot enter a user namespace"))?;
         }
-        let spawned = (|| -> io::Result<(OwnedFd, Child)> {
-            let (channel, other) = channel::pair(STEP_TIMEOUT)?;
-            rustix::net::sockopt::set_socket_passcred(&channel, true)?;
-            let record = File::open(folder.launch_file())?;
-            // Both are often links to places that a sandbox does not see.
-            let [hosts, resolver] = ["/etc/hosts", "/etc/resolv.conf"]
-                .map(|path| File::open(path).or_else(|_| File::open("/dev/null")));
-            channel::send(
-                &channel,
-                &Reply::Done,
-                &[
-                    record.as_fd(),
-                    listener.as_fd(),
-                    hosts?.as_fd(),
-                    resolver?.as_fd(),
-                ],
-            )?;
-            drop(listener);
-            let mut bwrap = bwrap_command(launch, plan);
-            bwrap.args([
-                "--unshare-pid",
-                "--unshare-ipc",
-                "--unshare-net",
-                "--unshare-uts",
-                "--unshare-cgroup-try",
-            ]);
-            bwrap.args([
-                "--as-pid-1",
-                "--die-with-parent",
-                "--new-session",
-                "--hostname",
-                &launch.spec.hostname(),
-            ]);
-            match plan.user {
-                // Programs open the pipe again as `/dev/stdout`.
-                User::Assigned(id) => std::os::unix::fs::fchown(&writer, Some(id), Some(id))?,
-                User::Mapped(_) => {
-                    bwrap.args(["--unshare-user", "--uid", "0", "--gid", "0", "--cap-add", "ALL"]);
-                }
-            }
-            view::mount(&mut bwrap, launch, plan, folder);
-            bwrap.args(["--", view::REGENT, "internal", "init"]);
-            let child = bwrap
-                .stdin(other)
-                .stdout(writer.try_clone()?)
-                .stderr(writer)
-                .spawn()?;
-            Ok((channel, child))
-        })();
+
+        let spawned = spawn_bwrap(launch, plan, folder, listener, writer);
         let (channel, child) = spawned.map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => {
                 failed("too many processes; stop another session, or raise --process-pids-limit")(error)
             }
             _ => failed("cannot start bwrap")(error),
         })?;
+
+        // Process 1 replies with its DNS sockets, followed by its `/proc/sys`.
         let created = channel::receive::<Reply>(&channel).map_err(|error| with_messages(&error, output));
         let Message {
             sender,
@@ -154,21 +116,26 @@ impl Sandbox {
         settings
             .and_then(|settings| quotas::apply(shares, &settings))
             .map_err(failed("cannot set the quotas of the user"))?;
+
         let init = ProcessId::of(sender.unwrap_or_default()).map_err(failed("cannot find the sandbox"))?;
         let watchdog = launch.spec.exclusive.map(|_| Pid::from_child(&child));
         if watchdog.is_some() {
             require_descendant(init, &child).map_err(failed("the watchdog has ended"))?;
         }
-        let slirp = (launch.spec.network != Network::None).then(|| Slirp::start(plan, init));
-        if slirp.is_some() {
+
+        let slirp = if launch.spec.network == Network::None {
+            None
+        } else {
+            let started = Slirp::start(plan, init);
             dns::serve(descriptors).map_err(failed("cannot relay DNS"))?;
-        }
+            Some(started.map_err(failed("cannot start slirp4netns"))?)
+        };
         Ok(Self {
             init,
             watchdog,
             status: None,
             channel: Some(channel),
-            slirp: slirp.transpose().map_err(failed("cannot start slirp4netns"))?,
+            slirp,
         })
     }
 
@@ -178,7 +145,7 @@ impl Sandbox {
         slirp.chain([self.init]).collect()
     }
 
-    /// Waits for the network and starts the program. Returns its process, or the first process if it has already ended.
+    /// Waits for the network and starts the program. Returns its process, or process 1 if the program has already ended.
     pub(crate) fn start(&mut self) -> Result<ProcessId, Failure> {
         if let Some(slirp) = &mut self.slirp {
             slirp
@@ -206,7 +173,7 @@ impl Sandbox {
             self.status = Some(ExitStatus::from_raw(status));
             return;
         }
-        // The end of the first process kills all others.
+        // Process 1 has ended, so the kernel kills all other processes of the sandbox.
         self.status
             .get_or_insert(ExitStatus::from_raw(Signal::KILL.as_raw()));
         self.channel = None;
@@ -214,6 +181,67 @@ impl Sandbox {
             let _ = slirp.signal(Signal::KILL);
         }
     }
+}
+
+/// Queues the first message for process 1, and starts bwrap. Returns the channel to process 1, and the shim's new child.
+fn spawn_bwrap(
+    launch: &LaunchRecord,
+    plan: &Plan,
+    folder: &SessionFolder,
+    listener: OwnedFd,
+    writer: PipeWriter,
+) -> io::Result<(OwnedFd, Child)> {
+    let (channel, init_end) = channel::pair(STEP_TIMEOUT)?;
+    // The credentials of a reply tell the shim which pid process 1 has outside of the sandbox.
+    rustix::net::sockopt::set_socket_passcred(&channel, true)?;
+
+    let record = File::open(folder.launch_file())?;
+    // The shim opens these two files, because they are often links to places that a sandbox does not see.
+    let [hosts, resolver] =
+        ["/etc/hosts", "/etc/resolv.conf"].map(|path| File::open(path).or_else(|_| File::open("/dev/null")));
+    // `init::receive_launch` expects the descriptors in this order.
+    channel::send(
+        &channel,
+        &Reply::Done,
+        &[
+            record.as_fd(),
+            listener.as_fd(),
+            hosts?.as_fd(),
+            resolver?.as_fd(),
+        ],
+    )?;
+    drop(listener);
+
+    let mut bwrap = bwrap_command(launch, plan);
+    bwrap.args([
+        "--unshare-pid",
+        "--unshare-ipc",
+        "--unshare-net",
+        "--unshare-uts",
+        "--unshare-cgroup-try",
+    ]);
+    bwrap.args([
+        "--as-pid-1",
+        "--die-with-parent",
+        "--new-session",
+        "--hostname",
+        &launch.spec.hostname(),
+    ]);
+    match plan.user {
+        // The user must own the output pipe, because programs open it again as `/dev/stdout`.
+        User::Assigned(id) => std::os::unix::fs::fchown(&writer, Some(id), Some(id))?,
+        User::Mapped(_) => {
+            bwrap.args(["--unshare-user", "--uid", "0", "--gid", "0", "--cap-add", "ALL"]);
+        }
+    }
+    view::mount(&mut bwrap, launch, plan, folder);
+    bwrap.args(["--", view::REGENT, "internal", "init"]);
+    let child = bwrap
+        .stdin(init_end)
+        .stdout(writer.try_clone()?)
+        .stderr(writer)
+        .spawn()?;
+    Ok((channel, child))
 }
 
 /// Returns the command that runs bwrap, below a watchdog if the session is exclusive.
@@ -232,7 +260,7 @@ fn bwrap_command(launch: &LaunchRecord, plan: &Plan) -> Command {
         .arg(&plan.deadlines);
     let permit = Permits::next_to(&plan.deadlines).path(&launch.spec.session, launch.spec.start_id);
     command.arg(exclusive.host_token.to_string()).arg(permit);
-    // bwrap looks up its child in `/proc`.
+    // bwrap looks up its child in `/proc`, so it needs the `/proc` of the watchdog's new PID namespace.
     command.args(["unshare", "--mount-proc", "--propagation=slave"]);
     command.arg(&plan.bwrap);
     command
@@ -242,17 +270,16 @@ fn bwrap_command(launch: &LaunchRecord, plan: &Plan) -> Command {
 /// parent-death signal.
 fn require_descendant(init: ProcessId, watchdog: &Child) -> io::Result<()> {
     let members = Family::of(ProcessId::of(watchdog.id())?).members()?;
-    let found = members.iter().any(|member| member.process == init);
-    found.then_some(()).ok_or_else(|| io::ErrorKind::NotFound.into())
+    if !members.iter().any(|member| member.process == init) {
+        return Err(io::ErrorKind::NotFound.into());
+    }
+    Ok(())
 }
 
 /// Returns the process of the pidfd in a message, with the pid that it has outside of the sandbox.
 fn process_of(message: &Message<Reply>) -> Option<ProcessId> {
-    let info = fs::read_to_string(format!(
-        "/proc/self/fdinfo/{}",
-        message.descriptors.first()?.as_raw_fd()
-    ))
-    .ok()?;
+    let pidfd = message.descriptors.first()?.as_raw_fd();
+    let info = fs::read_to_string(format!("/proc/self/fdinfo/{pidfd}")).ok()?;
     let pid = info.lines().find_map(|line| line.strip_prefix("Pid:"))?;
     ProcessId::of(pid.trim().parse().ok()?).ok()
 }
@@ -313,6 +340,7 @@ impl Slirp {
         })
     }
 
+    /// Waits until the network is up, and then limits the open files of slirp4netns.
     fn wait_until_ready(&mut self) -> io::Result<()> {
         let ready = self.ready.read_exact(&mut [0]);
         ready.map_err(|error| with_messages(&error, &mut self.messages))?;
@@ -335,7 +363,7 @@ impl Slirp {
 /// Replaces an error by the messages of the tool that caused it, if there are any.
 fn with_messages(error: &io::Error, messages: impl Read) -> io::Error {
     let mut bytes = Vec::new();
-    // Ends with an error when no more is available.
+    // The read ends with an error when no more output is available. `bytes` keeps the output up to then.
     let _ = messages.take(MAX_MESSAGE_BYTES).read_to_end(&mut bytes);
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with("WARNING")).collect();

@@ -72,6 +72,7 @@ impl HomeAccess for ProcessRuntime {
             let (mut pipe, mut child) = spawn(command).ok()?;
             let ended = tokio::spawn(async move {
                 let code = child.wait().await.ok().and_then(|status| status.code());
+                // If a signal has killed the freezing process, the session may still be frozen, so the agent thaws it.
                 if code.is_none() {
                     let thaw = move |engine: &Engine| {
                         let thawed = lock_awake(&engine.layout, &session, start_id)
@@ -83,6 +84,8 @@ impl HomeAccess for ProcessRuntime {
                 }
                 code == Some(0)
             });
+
+            // `freeze_main` writes a byte when the session is frozen, and thaws the session when the pipe closes.
             pipe.read_u8().await.ok()?;
             let thaw = async move {
                 drop(pipe);
@@ -124,8 +127,8 @@ fn helper_command(engine: &Engine, spec: &HelperSpec) -> Result<Command, Runtime
         BACKGROUND_NICENESS
     } else {
         0
-    }
-    .to_string();
+    };
+    let niceness = niceness.to_string();
     let Some((sandboxes, user)) = engine.sandboxes.as_ref().zip(user) else {
         let mut command = Command::new(&engine.options.regent);
         command
@@ -133,6 +136,7 @@ fn helper_command(engine: &Engine, spec: &HelperSpec) -> Result<Command, Runtime
             .arg(home.unwrap_or_else(|| "/".into()));
         return Ok(command);
     };
+
     let plan = sandboxes
         .plan(&engine.options.regent, PathBuf::new(), user)
         .map_err(io_error("cannot plan the sandbox of the helper"))?;
@@ -156,14 +160,12 @@ fn helper_command(engine: &Engine, spec: &HelperSpec) -> Result<Command, Runtime
     ]);
     view::mount_system(&mut bwrap, &plan);
     if let Some(home) = home {
-        bwrap
-            .arg(if spec.access == Access::Write {
-                "--bind"
-            } else {
-                "--ro-bind"
-            })
-            .arg(home)
-            .arg(HOME);
+        let bind = if spec.access == Access::Write {
+            "--bind"
+        } else {
+            "--ro-bind"
+        };
+        bwrap.arg(bind).arg(home).arg(HOME);
     }
     let (User::Assigned(id) | User::Mapped(id)) = user;
     bwrap.args([
@@ -182,40 +184,47 @@ fn helper_command(engine: &Engine, spec: &HelperSpec) -> Result<Command, Runtime
 
 /// Main function of `regent internal confine`. Gives up rights, and becomes the helper. `user` is `None` without a sandbox.
 pub(crate) fn confine_main(user: Option<u32>, niceness: i32, home: &Path) -> ExitCode {
-    let confine = || {
-        rustix::process::nice(niceness)?;
-        init::raise_oom_score();
-        init::lower_limit(Resource::Data, |limit| limit.min(HELPER_MEMORY_BYTES))?;
-        if let Some(id) = user
-            && rustix::process::geteuid().is_root()
-        {
-            users::become_user(Uid::from_raw(id), Gid::from_raw(id))?;
-        }
-        if !rustix::process::geteuid().is_root() {
-            // Without user namespaces, a save names the files that it cannot read.
-            let _ = allow_reading_own_files();
-        }
-        if user.is_some() {
-            filter::install()?;
-        }
-        Err::<(), _>(
-            Command::new("/proc/self/exe")
-                .arg0("regent")
-                .args(["internal", "home"])
-                .arg(home)
-                .exec(),
-        )
-    };
-    // The agent reports the end of the helper.
-    confine().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    if confine(user, niceness).is_ok() {
+        // `exec` returns only if it fails.
+        let _ = Command::new("/proc/self/exe")
+            .arg0("regent")
+            .args(["internal", "home"])
+            .arg(home)
+            .exec();
+    }
+    // No message is needed here, because the agent reports the end of the helper.
+    ExitCode::FAILURE
+}
+
+/// Lowers the priority, the memory limit and the rights of this process.
+fn confine(user: Option<u32>, niceness: i32) -> io::Result<()> {
+    rustix::process::nice(niceness)?;
+    init::raise_oom_score();
+    init::lower_limit(Resource::Data, |limit| limit.min(HELPER_MEMORY_BYTES))?;
+
+    if let Some(id) = user
+        && rustix::process::geteuid().is_root()
+    {
+        users::become_user(Uid::from_raw(id), Gid::from_raw(id))?;
+    }
+    if !rustix::process::geteuid().is_root() {
+        // Fails on a machine without user namespaces. A save then names the files that it cannot read.
+        let _ = allow_reading_own_files();
+    }
+
+    // The filter comes last, because it forbids the user namespace that `allow_reading_own_files` creates.
+    if user.is_some() {
+        filter::install()?;
+    }
+    Ok(())
 }
 
 /// Lets the next program read all files of this user, whatever their mode. The capability belongs to a new user namespace that
-/// maps only this user, so it opens no file of another one.
+/// maps only this user, so it opens no file of another user.
 fn allow_reading_own_files() -> io::Result<()> {
     let user = rustix::process::geteuid().as_raw();
     let group = rustix::process::getegid().as_raw();
-    // After a change of the user, the maps would belong to root.
+    // A change of the user makes a process undumpable. Its id maps in `/proc` then belong to root, and the writes would fail.
     rustix::process::set_dumpable_behavior(DumpableBehavior::Dumpable)?;
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWUSER)?;
     fs::write("/proc/self/setgroups", "deny")?;
@@ -246,11 +255,13 @@ pub(crate) fn freeze_main(data: &Path, session: &SessionName, start_id: StartId)
             .filter(|member| matches!(member.state, 'T' | 't'))
             .map(|member| member.process)
             .collect();
+
         let deadline = Instant::now() + FREEZE_TIMEOUT;
         let held = signals::freeze(&running, FREEZE_TIMEOUT).and_then(|()| {
             agent.write_all(&[1])?;
             wait_for_end_of_input(&mut agent, deadline)
         });
+        // Thaw after a failure, too: some or all processes may be frozen.
         signals::thaw(&running, &stopped).and(held)
     };
     run().map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
@@ -294,15 +305,14 @@ fn activity(running: &ProcessRecord) -> io::Result<u64> {
     let mut hasher = DefaultHasher::new();
     for member in Family::of(running.parent).members()? {
         let pid = member.process.pid;
-        let stat = stat(member.process.pid)?;
+        let stat = stat(pid)?;
         (pid, stat.utime, stat.stime).hash(&mut hasher);
         for thread in fs::read_dir(format!("/proc/{pid}/task"))? {
             let status = fs::read_to_string(thread?.path().join("status"))?;
-            status
+            let (_, context_switches) = status
                 .rsplit_once("\nvoluntary_ctxt_switches")
-                .ok_or(io::ErrorKind::Unsupported)?
-                .1
-                .hash(&mut hasher);
+                .ok_or(io::ErrorKind::Unsupported)?;
+            context_switches.hash(&mut hasher);
         }
     }
     (running.parent.pid, stat(running.parent.pid)?.cminflt).hash(&mut hasher);

@@ -85,8 +85,10 @@ fn run(folder: &SessionFolder) -> Result<(), Failure> {
         Exit::Unknown
     });
     // Without a sandbox, the shim itself is in the groups. The agent removes what is left.
-    for path in launch.cgroups.iter().filter(|_| launch.sandbox.is_some()) {
-        let _ = cgroup::remove(path);
+    if launch.sandbox.is_some() {
+        for path in &launch.cgroups {
+            let _ = cgroup::remove(path);
+        }
     }
     // Without an exit record the session counts as missing, as after a power failure, and the next start restarts it.
     if !lifeline.as_ref().is_some_and(Lifeline::has_ended)
@@ -213,12 +215,11 @@ impl<'a> Supervisor<'a> {
     /// Serves the session until all its processes have ended. Returns the exit status of the program.
     fn supervise(&mut self, lifeline: Option<&Lifeline>) -> io::Result<Exit> {
         let has_memory_controller = self.running.cgroups.iter().any(|cgroup| cgroup.limits_memory);
-        let memory_limit = self
-            .running
-            .launch
-            .spec
-            .memory_bytes
-            .filter(|_| !has_memory_controller);
+        let memory_limit = if has_memory_controller {
+            None
+        } else {
+            self.running.launch.spec.memory_bytes
+        };
         let pidfd = lifeline.and_then(Lifeline::handle).and_then(ProcessHandle::pidfd);
         let polls_lifeline = lifeline.is_some() && pidfd.is_none();
         let mut family = Family::of(self.running.parent);
@@ -230,14 +231,14 @@ impl<'a> Supervisor<'a> {
             let watched = [
                 self.output.as_ref().map(PipeReader::as_fd),
                 self.sandbox.as_ref().and_then(Sandbox::channel),
-                pidfd.filter(|_| ended_at.is_none()),
+                if ended_at.is_none() { pidfd } else { None },
             ];
             let timeout = next_check.map(|at| at.saturating_duration_since(Instant::now()));
             let [has_output, has_news, is_cut] = self.parent.wait(watched, timeout)?;
             if has_output {
                 self.copy_output(READ_BUFFER_BYTES);
             }
-            if let Some(sandbox) = self.sandbox.as_mut().filter(|_| has_news) {
+            if has_news && let Some(sandbox) = &mut self.sandbox {
                 sandbox.receive();
             }
             let now = Instant::now();
@@ -273,8 +274,10 @@ impl<'a> Supervisor<'a> {
             sandbox.receive();
         }
         // With a sandbox, the shim's own main program is the watchdog, if there is one.
-        let watchdog = self.parent.status.filter(|_| self.sandbox.is_some());
-        if watchdog.is_some_and(|status| status.code().is_none_or(|code| code == i32::from(FENCED))) {
+        if self.sandbox.is_some()
+            && let Some(watchdog) = self.parent.status
+            && watchdog.code().is_none_or(|code| code == i32::from(FENCED))
+        {
             return Ok(Exit::Fenced);
         }
         is_out_of_memory |= self.running.cgroups.iter().any(Cgroup::ran_out_of_memory);
@@ -334,7 +337,9 @@ impl<'a> Supervisor<'a> {
     fn copy_output(&mut self, limit: usize) {
         let mut buffer = [0; READ_BUFFER_BYTES];
         let mut copied = 0;
-        while let Some(output) = self.output.as_mut().filter(|_| copied < limit) {
+        while copied < limit
+            && let Some(output) = &mut self.output
+        {
             match output.read(&mut buffer) {
                 Ok(0) => self.output = None,
                 Ok(size) => {

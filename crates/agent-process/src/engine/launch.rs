@@ -191,7 +191,7 @@ impl Engine {
             .count()
             > 0;
         let mut program = self.program(spec, home, port, sandbox.as_ref());
-        if let Some(bytes) = spec.memory_bytes.filter(|_| !has_memory_controller) {
+        if !has_memory_controller && let Some(bytes) = spec.memory_bytes {
             // Java reads limits only from a real control group. This changes only its default, so `-Xmx` still applies.
             let options = program.env.entry("JAVA_TOOL_OPTIONS".to_owned()).or_default();
             options.insert_str(0, &format!("-XX:ErgoHeapSizeLimit={} ", bytes / 2));

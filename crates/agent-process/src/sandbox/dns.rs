@@ -39,23 +39,21 @@ const MAX_CONNECTING: usize = 32;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum interval between queries, on average. The session's CPU limit does not cover the shim.
 const QUERY_INTERVAL: Duration = Duration::from_micros(500);
-/// The same for connections. The machine tracks each of them for 10 s after its end.
+/// Minimum interval between connections, on average. The machine tracks each of them for 10 s after its end.
 const CONNECTION_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum lifetime of a port. The machine tracks each one for 30 s.
 const PORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Queries between two pauses.
 const MAX_BURST: u32 = 16;
 
-/// Returns the sandbox's `resolv.conf` for that of a machine with this host name.
+/// Returns the sandbox's `resolv.conf` for a machine with the given `resolv.conf` and host name.
 pub(super) fn settings(machine: &str, host: &str) -> String {
     let addresses = ADDRESSES.iter().take(name_servers(machine).len());
     let mut lines: Vec<_> = addresses.map(|address| format!("nameserver {address}")).collect();
-    // The default of the search list. A later line replaces it.
-    lines.extend(
-        host.trim()
-            .split_once('.')
-            .map(|(_, domain)| format!("domain {domain}")),
-    );
+    // The machine's domain is the default of the search list. A later `domain` or `search` line replaces it.
+    if let Some((_, domain)) = host.trim().split_once('.') {
+        lines.push(format!("domain {domain}"));
+    }
     lines.extend(
         machine
             .lines()
@@ -83,12 +81,14 @@ pub(super) fn serve(sockets: Vec<OwnedFd>) -> io::Result<()> {
     let context = runtime.enter();
     for (index, socket) in sockets.into_iter().enumerate() {
         rustix::io::ioctl_fionbio(&socket, true)?;
+        // Each name server has a UDP socket, followed by a TCP socket.
+        let server_index = index / 2;
         if index % 2 == 0 {
-            tokio::spawn(relay_datagrams(UdpSocket::from_std(socket.into())?, index / 2));
+            tokio::spawn(relay_datagrams(UdpSocket::from_std(socket.into())?, server_index));
         } else {
             tokio::spawn(relay_connections(
                 TcpListener::from_std(socket.into())?,
-                index / 2,
+                server_index,
             ));
         }
     }
@@ -98,8 +98,9 @@ pub(super) fn serve(sockets: Vec<OwnedFd>) -> io::Result<()> {
         .map(drop)
 }
 
-/// Relays queries through one port of the machine, so that sandboxes cannot use up the ports. It changes when no query is open.
-async fn relay_datagrams(socket: UdpSocket, number: usize) {
+/// Relays queries through one port of the machine, so that sandboxes cannot use up the ports. The port changes only while
+/// no query is open.
+async fn relay_datagrams(socket: UdpSocket, server_index: usize) {
     let mut upstream = Upstream::default();
     let mut pace = Pace::default();
     loop {
@@ -110,12 +111,12 @@ async fn relay_datagrams(socket: UdpSocket, number: usize) {
             received = socket.recv_buf_from(&mut query) => {
                 pace.wait(QUERY_INTERVAL).await;
                 let Ok((_, client)) = received else { continue };
-                upstream.ask(server(number), query, client).await
+                upstream.ask(server(server_index), query, client).await
             }
         };
         if relayed.is_err() {
             for query in upstream.open.drain(..) {
-                // The resolver asks again.
+                // If this datagram is lost, the resolver asks again.
                 let _ = socket.try_send_to(&refusal(query.message), query.client);
             }
         }
@@ -131,7 +132,7 @@ struct Upstream {
 }
 
 struct Query {
-    /// Id under which it was sent. Differs from that in `message` if another client had chosen the same.
+    /// Id under which the query went to the server. Differs from the id in `message` if another open query had that id.
     id: [u8; 2],
     message: Vec<u8>,
     client: SocketAddr,
@@ -139,6 +140,7 @@ struct Query {
 }
 
 impl Upstream {
+    /// Sends a client's query to the server. Ignores a message that is too short to have an id.
     async fn ask(&mut self, server: SocketAddr, message: Vec<u8>, client: SocketAddr) -> io::Result<()> {
         let Some((&(mut id), rest)) = message.split_first_chunk() else {
             return Ok(());
@@ -147,6 +149,8 @@ impl Upstream {
         if self.open.len() == MAX_IN_FLIGHT {
             self.open.pop_front();
         }
+
+        // Answers are matched to clients by id, so each open query needs an id of its own.
         let taken: BTreeSet<_> = self.open.iter().map(|query| query.id).collect();
         while taken.contains(&id) {
             id = u16::from_be_bytes(id).wrapping_add(1).to_be_bytes();
@@ -158,7 +162,10 @@ impl Upstream {
             client,
             sent_at: Instant::now(),
         });
-        let keeps_port = !taken.is_empty() || self.opened_at.is_some_and(|at| at.elapsed() < PORT_INTERVAL);
+
+        // The answers to earlier queries arrive at the current port.
+        let awaits_answers = !taken.is_empty();
+        let keeps_port = awaits_answers || self.opened_at.is_some_and(|at| at.elapsed() < PORT_INTERVAL);
         let socket = match self.socket.take() {
             Some(socket) if keeps_port && socket.peer_addr()? == server => socket,
             _ => {
@@ -176,7 +183,7 @@ impl Upstream {
         self.socket.insert(socket).send(&sent).await.map(drop)
     }
 
-    /// Passes the next answer to its client. Loses none if it is cancelled.
+    /// Passes the next answer to its client. Cancelling this call loses no answer.
     async fn answer(&mut self, clients: &UdpSocket) -> io::Result<()> {
         let Some(socket) = &self.socket else {
             return std::future::pending().await;
@@ -188,8 +195,9 @@ impl Upstream {
             .iter()
             .position(|query| answer[..size].starts_with(&query.id));
         if let Some(query) = position.and_then(|position| self.open.remove(position)) {
+            // The client expects the id that it chose, which `ask` may have replaced.
             answer[..2].copy_from_slice(&query.message[..2]);
-            // The resolver asks again.
+            // If this datagram is lost, the resolver asks again.
             let _ = clients.try_send_to(&answer[..size], query.client);
         }
         Ok(())
@@ -198,14 +206,16 @@ impl Upstream {
 
 /// Turns a query into the answer REFUSED (RFC 1035, 4.1.1), so that the resolver asks the next server immediately.
 fn refusal(mut query: Vec<u8>) -> Vec<u8> {
+    const RESPONSE_FLAG: u8 = 0x80;
+    const REFUSED: u8 = 5;
     if let [_, _, flags, code, ..] = &mut query[..] {
-        *flags = *flags | 0x80;
-        *code = 5;
+        *flags |= RESPONSE_FLAG;
+        *code = REFUSED;
     }
     query
 }
 
-async fn relay_connections(listener: TcpListener, number: usize) {
+async fn relay_connections(listener: TcpListener, server_index: usize) {
     let mut in_flight = VecDeque::<JoinHandle<_>>::new();
     let mut pace = Pace::default();
     let connecting = Arc::new(Semaphore::new(MAX_CONNECTING));
@@ -215,7 +225,7 @@ async fn relay_connections(listener: TcpListener, number: usize) {
         let relay = async move {
             let client = accepted?.0;
             let attempt = attempt.map_err(io::Error::other)?;
-            let server = TcpStream::connect(server(number)).await?;
+            let server = TcpStream::connect(server(server_index)).await?;
             drop(attempt);
             relay_connection(client, server).await
         };
@@ -240,7 +250,7 @@ async fn relay_connection(mut client: TcpStream, mut server: TcpStream) -> io::R
     let mut answers = answers.take(MAX_STREAM_BYTES);
     let mut asking = pin!(tokio::io::copy(&mut queries, &mut to_server));
     let mut first = [0];
-    // A client that closes before the first answer may still read.
+    // A client that closes before the first answer may still read, so that close does not end the relay.
     let is_asking = tokio::select! {
         _ = &mut asking => false,
         _ = answers.get_mut().peek(&mut first) => true,
@@ -252,6 +262,7 @@ async fn relay_connection(mut client: TcpStream, mut server: TcpStream) -> io::R
     }
 }
 
+/// Rate limiter that pauses once after every [`MAX_BURST`] queries.
 #[derive(Default)]
 struct Pace {
     /// Queries since the last pause.
@@ -268,7 +279,7 @@ impl Pace {
 }
 
 /// Returns a current name server of the machine. DHCP and VPNs change them while a session runs.
-fn server(number: usize) -> SocketAddr {
+fn server(server_index: usize) -> SocketAddr {
     let servers = name_servers(&resolver_settings());
-    servers[number % servers.len()]
+    servers[server_index % servers.len()]
 }

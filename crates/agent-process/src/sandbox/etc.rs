@@ -20,24 +20,30 @@ const SSH_COPIES: &str = "/run/regent/ssh_config.";
 /// Maximum number of those copies. A file can include itself.
 const MAX_INCLUDES: usize = 256;
 
-/// `names` has the machine's `hosts` and `resolv.conf`.
-pub(super) fn fill(launch: &LaunchRecord, plan: &Plan, names: [OwnedFd; 2]) -> io::Result<()> {
+/// Files of the machine for name resolution, opened by the shim.
+pub(super) struct NameFiles {
+    pub(super) hosts: OwnedFd,
+    pub(super) resolv_conf: OwnedFd,
+}
+
+/// Fills the sandbox's `/etc`, and closes the files in `names`.
+pub(super) fn fill(launch: &LaunchRecord, plan: &Plan, names: NameFiles) -> io::Result<()> {
     let (User::Assigned(id) | User::Mapped(id)) = plan.user;
     let name = &launch.spec.user;
     let home = launch.program.home.display();
     let host = launch.spec.hostname();
     let shell = crate::enter::default_shell();
-    let [hosts, resolver] = names.map(|file| {
+    let [hosts, resolver] = [names.hosts, names.resolv_conf].map(|file| {
         let mut bytes = Vec::new();
         fs::File::from(file)
             .read_to_end(&mut bytes)
             .map(|_| String::from_utf8_lossy(&bytes).into_owned())
     });
-    let others = "root:x:0:0::/root:/bin/false\nnobody:x:65534:65534::/:/bin/false\n";
+    let system_users = "root:x:0:0::/root:/bin/false\nnobody:x:65534:65534::/:/bin/false\n";
     for (file, content) in [
         (
             "passwd",
-            format!("{name}:x:{id}:{id}:{name}:{home}:{shell}\n{others}"),
+            format!("{name}:x:{id}:{id}:{name}:{home}:{shell}\n{system_users}"),
         ),
         ("group", format!("{name}:x:{id}:\nroot:x:0:\nnogroup:x:65534:\n")),
         ("hostname", format!("{host}\n")),
@@ -53,22 +59,29 @@ pub(super) fn fill(launch: &LaunchRecord, plan: &Plan, names: [OwnedFd; 2]) -> i
     if let User::Mapped(_) = plan.user
         && let Some(ssh) = SSH_CONFIGS.iter().find_map(|path| read(Path::new(path)))
     {
-        let folder = Path::new("/etc/ssh");
-        if let Ok(machine) = fs::canonicalize(folder)
-            && fs::read_dir(&machine).is_ok()
-            && fs::remove_file(folder).is_ok()
-        {
-            fs::create_dir(folder)?;
-            link_rest(&machine, folder)?;
-        } else if fs::create_dir(folder).is_err() {
-            // The folder is closed, or is a shared one.
-            return Ok(());
-        }
-        // Fails if there is no link to replace. Any other error also fails the write.
-        let _ = fs::remove_file("/etc/ssh/ssh_config");
-        fs::write("/etc/ssh/ssh_config", copy_includes(&ssh, &mut 0)?)?;
+        replace_ssh_config(&ssh)?;
     }
     Ok(())
+}
+
+/// Gives the sandbox its own `/etc/ssh/ssh_config`. See [`copy_includes`] for the reason.
+fn replace_ssh_config(settings: &str) -> io::Result<()> {
+    // The machine's folder is read-only, so replace the link to it by a folder with links to its entries.
+    let folder = Path::new("/etc/ssh");
+    if let Ok(machine) = fs::canonicalize(folder)
+        && fs::read_dir(&machine).is_ok()
+        && fs::remove_file(folder).is_ok()
+    {
+        fs::create_dir(folder)?;
+        link_rest(&machine, folder)?;
+    } else if fs::create_dir(folder).is_err() {
+        // The machine's folder is unreadable, or the agent shares it as a mount. Leave it as it is.
+        return Ok(());
+    }
+
+    // Fails if there is no link to replace. Any other error also fails the write.
+    let _ = fs::remove_file("/etc/ssh/ssh_config");
+    fs::write("/etc/ssh/ssh_config", copy_includes(settings, &mut 0)?)
 }
 
 /// Links the entries of a folder of the machine that the sandbox's folder lacks.
@@ -77,8 +90,9 @@ fn link_rest(machine: &Path, own: &Path) -> io::Result<()> {
         let entry = entry?;
         let source = entry.path();
         let path = own.join(entry.file_name());
-        // A link keeps its text. Programs take the name of the time zone from that of `localtime`.
-        match symlink(fs::read_link(&source).as_ref().unwrap_or(&source), &path) {
+        // An entry that is itself a link keeps its target: programs take the time zone's name from the target of `localtime`.
+        let target = fs::read_link(&source).unwrap_or(source);
+        match symlink(&target, &path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
@@ -103,14 +117,16 @@ fn copy_includes(settings: &str, count: &mut usize) -> io::Result<String> {
         };
         for word in shlex::Shlex::new(rest.trim_start_matches([' ', '\t', '='])) {
             let pattern = Path::new("/etc/ssh").join(word);
-            for path in glob::glob_with(&pattern.to_string_lossy(), options)
-                .into_iter()
-                .flatten()
-                .flatten()
-            {
-                let Some(included) = read(&path).filter(|_| *count < MAX_INCLUDES) else {
+            let Ok(paths) = glob::glob_with(&pattern.to_string_lossy(), options) else {
+                continue;
+            };
+            for path in paths.flatten() {
+                let Some(included) = read(&path) else {
                     continue;
                 };
+                if *count >= MAX_INCLUDES {
+                    continue;
+                }
                 *count += 1;
                 let copy = format!("{SSH_COPIES}{count}");
                 fs::write(&copy, copy_includes(&included, count)?)?;
@@ -123,6 +139,9 @@ fn copy_includes(settings: &str, count: &mut usize) -> io::Result<String> {
 
 /// Reads a regular file. Its comments may have another encoding than UTF-8.
 fn read(path: &Path) -> Option<String> {
-    let bytes = path.is_file().then(|| fs::read(path).ok())??;
+    if !path.is_file() {
+        return None;
+    }
+    let bytes = fs::read(path).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }

@@ -17,6 +17,7 @@ use rustix::mount::MountFlags;
 use rustix::process::{DumpableBehavior, Gid, PidfdFlags, Resource, Rlimit, Signal, Uid};
 use rustix::thread::{CapabilitySet, CapabilitySets};
 
+use super::etc::NameFiles;
 use super::plan::{Plan, User};
 use super::{GATEWAY, dns, etc, filter, limits};
 use crate::channel::{self, Failure, Reply, failed};
@@ -38,9 +39,15 @@ pub(crate) fn main() -> ExitCode {
 
 fn run() -> Result<(), Failure> {
     let shim = io::stdin();
-    let (launch, plan, listener, names) =
-        receive_launch().map_err(failed("cannot read the launch record"))?;
-    // The shim now connects the network. That needs the namespaces that this process is in at the moment.
+    let Handover {
+        launch,
+        plan,
+        listener,
+        names,
+    } = receive_launch().map_err(failed("cannot read the launch record"))?;
+
+    // After this reply, the shim connects the network. slirp4netns enters the namespaces of this process for that, so
+    // `drop_privileges`, which may change the user namespace, has to wait for the shim's next message.
     let sockets = dns::listen().map_err(failed("cannot open the sockets for DNS"))?;
     let settings = File::open("/proc/sys").map_err(failed("cannot open the kernel's settings"))?;
     let sent: Vec<_> = sockets
@@ -49,11 +56,16 @@ fn run() -> Result<(), Failure> {
         .chain([settings.as_fd()])
         .collect();
     channel::send(&shim, &Reply::Done, &sent).map_err(failed("cannot reach the shim"))?;
-    drop((sockets, settings));
+    drop(sockets);
+    drop(settings);
+
+    // The netlink socket stays open, because closing it now can block for several milliseconds.
     let _netlink =
         filter_network(&launch, &plan).map_err(failed("cannot filter the network of the sandbox"))?;
     complete(&launch, &plan, names).map_err(failed("cannot complete the sandbox"))?;
     protect_settings().map_err(failed("cannot protect the kernel's settings"))?;
+
+    // Wait until the network is up and this process is in the session's control groups.
     channel::receive::<Reply>(&shim).map_err(failed("cannot reach the shim"))?;
     limits::show(&launch).map_err(failed("cannot show the limits"))?;
     let flags = MountFlags::BIND | MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
@@ -74,13 +86,27 @@ fn run() -> Result<(), Failure> {
     serve(&mut parent).map_err(failed("cannot serve the session"))
 }
 
-fn receive_launch() -> io::Result<(LaunchRecord, Plan, OwnedFd, [OwnedFd; 2])> {
+/// Contents of the shim's first message.
+struct Handover {
+    launch: LaunchRecord,
+    plan: Plan,
+    /// Socket on which the agent's requests arrive.
+    listener: OwnedFd,
+    names: NameFiles,
+}
+
+fn receive_launch() -> io::Result<Handover> {
     let descriptors = channel::receive::<Reply>(io::stdin())?.descriptors;
-    let [record, listener, names @ ..] =
+    let [record, listener, hosts, resolv_conf] =
         <[OwnedFd; 4]>::try_from(descriptors).map_err(|_| io::ErrorKind::InvalidData)?;
     let mut launch: LaunchRecord = serde_json::from_str(&io::read_to_string(File::from(record))?)?;
     let plan = launch.sandbox.take().ok_or(io::ErrorKind::InvalidData)?;
-    Ok((launch, plan, listener, names))
+    Ok(Handover {
+        launch,
+        plan,
+        listener,
+        names: NameFiles { hosts, resolv_conf },
+    })
 }
 
 /// Installs the packet filter. Every sandbox needs one, because slirp4netns passes on too much in both directions.
@@ -98,8 +124,8 @@ fn filter_network(launch: &LaunchRecord, plan: &Plan) -> io::Result<OwnedFd> {
     )
 }
 
-/// Fills `/etc`, and lets programs listen on every port.
-fn complete(launch: &LaunchRecord, plan: &Plan, names: [OwnedFd; 2]) -> io::Result<()> {
+/// Seals the mounts, fills `/etc`, limits the terminals, and lets programs listen on every port.
+fn complete(launch: &LaunchRecord, plan: &Plan, names: NameFiles) -> io::Result<()> {
     rustix::process::umask(Mode::from_raw_mode(0o022));
     raise_oom_score();
     plan.view.seal()?;
@@ -162,10 +188,10 @@ fn drop_privileges(plan: &Plan) -> io::Result<()> {
     filter::install()
 }
 
+/// Sets the soft and the hard limit to the result of `lower`, which receives the current hard limit.
 pub(crate) fn lower_limit(resource: Resource, lower: impl FnOnce(u64) -> u64) -> io::Result<()> {
-    let limit = Some(lower(
-        rustix::process::getrlimit(resource).maximum.unwrap_or(u64::MAX),
-    ));
+    let inherited = rustix::process::getrlimit(resource).maximum.unwrap_or(u64::MAX);
+    let limit = Some(lower(inherited));
     Ok(rustix::process::setrlimit(
         resource,
         Rlimit {

@@ -37,57 +37,83 @@ const SETTINGS: [&str; 4] = [
     "fanotify_marks",
 ];
 
-/// Paths below `/proc/sys`, and their values for one user.
-pub(super) type Shares = Vec<(String, u64)>;
+/// One user's part of a quota.
+pub(super) struct Share {
+    /// Path of the setting below `/proc/sys`.
+    path: String,
+    value: u64,
+}
 
 /// Moves the calling shim into the namespace of its user. Call it before the first thread starts, and then [`apply`].
-pub(super) fn enter(plan: &Plan, peers: &Path, shim: ProcessId) -> io::Result<Shares> {
-    // A kernel may lack fanotify.
-    let share = |name| {
-        Some((
-            format!("user/max_{name}"),
-            number(&format!("/proc/sys/user/max_{name}"))
-                .ok()?
-                .div_ceil(SHARE_DIVISOR),
-        ))
-    };
-    let shares = SETTINGS.into_iter().filter_map(share).collect();
-    let pids = number("/proc/sys/kernel/pid_max")?;
+pub(super) fn enter(plan: &Plan, peers: &Path, shim: ProcessId) -> io::Result<Vec<Share>> {
+    let shares = SETTINGS.into_iter().filter_map(share_of).collect();
+
+    // The limits at the creation of the user's namespace apply to the agent's namespace, so they protect the reserve.
+    let pids = read_number("/proc/sys/kernel/pid_max")?;
     lower_limit(Resource::Nproc, |all| all.min(pids))?;
     for resource in [Resource::Nproc, Resource::Sigpending, Resource::Msgqueue] {
         lower_limit(resource, |all| all - all / RESERVE_DIVISOR)?;
     }
+
+    // The lock keeps two shims of one user from each creating a namespace.
     private_folder(peers)?;
     let lock = File::open(peers)?;
     lock.lock()?;
-    let mut has_joined = false;
-    for entry in fs::read_dir(peers)? {
-        let entry = entry?;
-        let peer = entry.file_name().to_string_lossy().parse::<ProcessId>().ok();
-        // Opened first, because the pid may be reused.
-        let open = |peer: ProcessId| {
-            File::open(format!("/proc/{}/ns/user", peer.pid))
-                .ok()
-                .filter(|_| peer.is_alive())
-        };
-        match peer.and_then(open) {
-            Some(namespace) if has_joined || setns(&namespace, CloneFlags::CLONE_NEWUSER).is_ok() => {
-                has_joined = true;
-            }
-            _ => fs::remove_file(entry.path())?,
-        }
-    }
-    if !has_joined {
-        create()?;
+    if !join_peers(peers)? {
+        create_namespace()?;
     }
     File::create(peers.join(shim.to_string()))?;
+
+    // The limits at the creation of the sandbox apply to the user's namespace, so they are the user's share.
     lower_limit(Resource::Nproc, |all| plan.pids_limit.min(all / 2))?;
     lower_limit(Resource::Sigpending, |all| all / SHARE_DIVISOR)?;
     lower_limit(Resource::Msgqueue, |all| all / SHARE_DIVISOR)?;
     Ok(shares)
 }
 
-fn create() -> io::Result<()> {
+/// Returns a user's share of a quota, or `None` if the quota is unreadable. A kernel may lack fanotify.
+fn share_of(name: &str) -> Option<Share> {
+    let path = format!("user/max_{name}");
+    let total = read_number(&format!("/proc/sys/{path}")).ok()?;
+    Some(Share {
+        path,
+        value: total.div_ceil(SHARE_DIVISOR),
+    })
+}
+
+/// Joins the namespace of another shim of the user, and removes stale files. Returns false if no namespace could be joined.
+fn join_peers(peers: &Path) -> io::Result<bool> {
+    let mut has_joined = false;
+    for entry in fs::read_dir(peers)? {
+        let entry = entry?;
+        let peer = entry.file_name().to_string_lossy().parse::<ProcessId>().ok();
+        let Some(namespace) = peer.and_then(open_namespace) else {
+            fs::remove_file(entry.path())?;
+            continue;
+        };
+        if has_joined {
+            continue;
+        }
+        if setns(&namespace, CloneFlags::CLONE_NEWUSER).is_ok() {
+            has_joined = true;
+        } else {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(has_joined)
+}
+
+/// Opens the user namespace of a shim that is still alive.
+fn open_namespace(peer: ProcessId) -> Option<File> {
+    // Open first and check afterwards. In the other order, the pid could be reused between the two steps.
+    let namespace = File::open(format!("/proc/{}/ns/user", peer.pid)).ok()?;
+    if !peer.is_alive() {
+        return None;
+    }
+    Some(namespace)
+}
+
+fn create_namespace() -> io::Result<()> {
     let user = geteuid().as_raw();
     let group = getegid().as_raw();
     unshare(CloneFlags::CLONE_NEWUSER)?;
@@ -98,14 +124,14 @@ fn create() -> io::Result<()> {
 
 /// Sets the quotas of the caller's namespace. `settings` is `/proc/sys` of a sandbox, because that of the agent is read-only in
 /// system containers.
-pub(super) fn apply(shares: Shares, settings: &OwnedFd) -> io::Result<()> {
-    for (path, share) in shares {
+pub(super) fn apply(shares: Vec<Share>, settings: &OwnedFd) -> io::Result<()> {
+    for Share { path, value } in shares {
         let file = rustix::fs::openat(settings, path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
-        rustix::io::write(file, share.to_string().as_bytes())?;
+        rustix::io::write(file, value.to_string().as_bytes())?;
     }
     Ok(())
 }
 
-fn number(path: &str) -> io::Result<u64> {
+fn read_number(path: &str) -> io::Result<u64> {
     fs::read_to_string(path)?.trim().parse().map_err(io::Error::other)
 }

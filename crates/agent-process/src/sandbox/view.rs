@@ -3,6 +3,13 @@
 //! A sandbox starts empty and gets the system's programs and settings, read-only. Sockets and private files are in `/run`,
 //! `/var` and `/home`, so it gets from there only certificates, and public files to which `/etc` links.
 //!
+//! A view is built in four steps:
+//!
+//! 1. When the agent starts, [`View::new`] lists the mounts, the secrets to cover, and the links that leave the view.
+//! 2. For each sandbox, [`View::current`] checks the targets of those links again.
+//! 3. In the shim, [`mount`] turns the view into arguments of bwrap.
+//! 4. In process 1, [`View::seal`] keeps later mounts of the machine out.
+//!
 //! Invariant: no secret of the agent is visible, although sessions of an agent without
 //! root have that agent's user id.
 
@@ -58,51 +65,67 @@ impl View {
         let mut view = Self::default();
         let system = SYSTEM.into_iter().map(Path::new).filter(|path| path.exists());
         for path in system.chain(shared.iter().map(PathBuf::as_path)) {
-            let source = resolve(path)?;
-            if OWN.iter().any(|own| source == Path::new(own)) {
-                return Err(io::Error::other(format!(
-                    "cannot share {}, because each sandbox has its own; share a folder below it",
-                    source.display()
-                )));
-            }
-            if source != path && source.starts_with("/usr") && path.parent() == Some(Path::new("/")) {
-                view.links.push((source, path.to_owned()));
-            } else {
-                let is_etc = path == Path::new("/etc");
-                view.mounts.push((
-                    source,
-                    if is_etc {
-                        MACHINE_ETC.into()
-                    } else {
-                        path.to_owned()
-                    },
-                ));
-            }
+            view.share(path)?;
         }
-        let mut hidden: Vec<PathBuf> = NEVER_LINKED.map(PathBuf::from).into();
+
+        view.hidden = NEVER_LINKED.map(PathBuf::from).into();
         for secret in secrets {
-            let secret = resolve(secret)?;
-            let folder = secret.parent().filter(|_| !secret.is_dir()).unwrap_or(&secret);
-            hidden.push(folder.to_owned());
-            for (source, destination) in &view.mounts {
-                match folder.strip_prefix(source) {
-                    Ok(below) if below != Path::new("") => view.covered.push(destination.join(below)),
-                    _ if secret.starts_with(source) || source.starts_with(&secret) => {
-                        return Err(io::Error::other(format!(
-                            "sessions see {} and could read {}; move that into a folder of its own",
-                            source.display(),
-                            secret.display()
-                        )));
-                    }
-                    _ => {}
-                }
-            }
+            view.hide(secret)?;
         }
+        // Covering a folder also covers the folders in it.
         view.covered.sort();
         view.covered.dedup_by(|inner, outer| inner.starts_with(outer));
-        view.hidden = hidden;
+
         view.find_links();
         Ok(view)
+    }
+
+    /// Makes a path of the machine visible.
+    fn share(&mut self, path: &Path) -> io::Result<()> {
+        let source = resolve(path)?;
+        if is_built_by_sandbox(&source) {
+            return Err(io::Error::other(format!(
+                "cannot share {}, because each sandbox has its own; share a folder below it",
+                source.display()
+            )));
+        }
+
+        let is_link_into_usr = source != path && source.starts_with("/usr");
+        let is_top_level = path.parent() == Some(Path::new("/"));
+        if is_link_into_usr && is_top_level {
+            self.links.push((source, path.to_owned()));
+        } else if path == Path::new("/etc") {
+            self.mounts.push((source, MACHINE_ETC.into()));
+        } else {
+            self.mounts.push((source, path.to_owned()));
+        }
+        Ok(())
+    }
+
+    /// Hides a secret folder, or the folder of a secret file. Call it after all mounts are known.
+    fn hide(&mut self, secret: &Path) -> io::Result<()> {
+        let secret = resolve(secret)?;
+        let folder = match secret.parent() {
+            Some(parent) if !secret.is_dir() => parent,
+            _ => secret.as_path(),
+        };
+        self.hidden.push(folder.to_owned());
+
+        for (source, destination) in &self.mounts {
+            if let Ok(below) = folder.strip_prefix(source)
+                && below != Path::new("")
+            {
+                self.covered.push(destination.join(below));
+            } else if secret.starts_with(source) || source.starts_with(&secret) {
+                // Covering the secret's folder would cover the whole mount.
+                return Err(io::Error::other(format!(
+                    "sessions see {} and could read {}; move that into a folder of its own",
+                    source.display(),
+                    secret.display()
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Notes the links in `/etc` that lead out of the view.
@@ -111,7 +134,9 @@ impl View {
         while let Some(folder) = folders.pop() {
             for path in entries(&folder) {
                 if path.is_symlink() {
-                    self.leaving.extend(self.exit_of(&path).map(|_| path));
+                    if self.first_path_outside(&path).is_some() {
+                        self.leaving.push(path);
+                    }
                 } else if path.is_dir() && is_public(&path) && !self.is_hidden(&path) {
                     folders.push(path);
                 }
@@ -126,23 +151,12 @@ impl View {
 
     /// Returns the view with those targets of the links that are public now.
     pub(super) fn current(&self) -> Self {
-        let target = |link: &PathBuf| {
-            let source = fs::canonicalize(link).ok()?;
-            let destination = self.exit_of(link)?;
-            let mut below = self
-                .mounts
-                .iter()
-                .chain(&self.links)
-                .map(|(_, path)| path)
-                .chain(&self.hidden);
-            let is_safe = !self.is_hidden(&source)
-                && !self.is_hidden(&destination)
-                && !below.any(|path| path.starts_with(&destination) || path.starts_with(&source))
-                && !OWN.iter().any(|own| source == Path::new(own))
-                && (source.is_file() || CERTIFICATES.iter().any(|folder| link.starts_with(folder)));
-            (is_safe && is_public_tree(&source)).then_some((source, destination))
-        };
-        let mut linked: Vec<_> = self.leaving.iter().filter_map(target).collect();
+        let mut linked: Vec<_> = self
+            .leaving
+            .iter()
+            .filter_map(|link| self.mount_for_link(link))
+            .collect();
+        // The mount of a folder also serves the links into that folder.
         linked.sort_by(|(_, a), (_, b)| a.cmp(b));
         linked.dedup_by(|(_, inner), (_, outer)| inner.starts_with(outer));
         linked.truncate(MAX_LINKED);
@@ -152,18 +166,51 @@ impl View {
         }
     }
 
+    /// Returns the source and destination of the mount that makes a link work, or `None` if that mount is not safe.
+    fn mount_for_link(&self, link: &Path) -> Option<(PathBuf, PathBuf)> {
+        let source = fs::canonicalize(link).ok()?;
+        let destination = self.first_path_outside(link)?;
+        if self.is_hidden(&source) || self.is_hidden(&destination) {
+            return None;
+        }
+
+        // A mount further up would cover a part of the view, or reveal a hidden folder.
+        let is_above_known_path = self
+            .visible_paths()
+            .chain(&self.hidden)
+            .any(|path| path.starts_with(&destination) || path.starts_with(&source));
+        if is_above_known_path || is_built_by_sandbox(&source) {
+            return None;
+        }
+
+        let may_be_folder = CERTIFICATES.iter().any(|folder| link.starts_with(folder));
+        if !source.is_file() && !may_be_folder {
+            return None;
+        }
+        if !is_public_tree(&source) {
+            return None;
+        }
+        Some((source, destination))
+    }
+
     /// Follows a chain of links, and returns its first path that is not in the view.
-    fn exit_of(&self, link: &Path) -> Option<PathBuf> {
+    fn first_path_outside(&self, link: &Path) -> Option<PathBuf> {
         let next = |link: &PathBuf| {
             let text = fs::read_link(link).ok()?;
             Some(normalized(&fs::canonicalize(link.parent()?).ok()?.join(text)))
         };
         std::iter::successors(Some(link.to_owned()), next)
             .take(MAX_HOPS)
-            .find(|path| {
-                let mut seen = self.mounts.iter().chain(&self.links);
-                !path.starts_with("/etc") && !seen.any(|(_, seen)| path.starts_with(seen))
-            })
+            .find(|path| !self.contains(path))
+    }
+
+    fn contains(&self, path: &Path) -> bool {
+        path.starts_with("/etc") || self.visible_paths().any(|visible| path.starts_with(visible))
+    }
+
+    /// Returns the paths that `mounts` and `links` have in the sandbox.
+    fn visible_paths(&self) -> impl Iterator<Item = &PathBuf> {
+        self.mounts.iter().chain(&self.links).map(|(_, path)| path)
     }
 
     fn is_hidden(&self, path: &Path) -> bool {
@@ -176,15 +223,17 @@ impl View {
         let mounts = procfs::process::Process::myself().and_then(|process| process.mountinfo());
         for mount in mounts.map_err(io::Error::other)? {
             let path = &mount.mount_point;
-            // The list also has mounts that others cover.
-            if mount.mount_options.contains_key("rw")
-                && self
-                    .mounts
-                    .iter()
-                    .any(|(_, folder)| path.starts_with(folder) && path != folder)
-                && rustix::fs::statvfs(path)
-                    .is_ok_and(|stat| !stat.f_flag.contains(StatVfsMountFlags::RDONLY))
-            {
+            let is_below_view = self
+                .mounts
+                .iter()
+                .any(|(_, folder)| path.starts_with(folder) && path != folder);
+            if !mount.mount_options.contains_key("rw") || !is_below_view {
+                continue;
+            }
+            // The list also has mounts that other mounts cover, so check the mount that the path really reaches.
+            let is_writable =
+                rustix::fs::statvfs(path).is_ok_and(|stat| !stat.f_flag.contains(StatVfsMountFlags::RDONLY));
+            if is_writable {
                 return Err(io::Error::other(format!(
                     "{} was mounted during the start",
                     path.display()
@@ -208,6 +257,11 @@ impl View {
     }
 }
 
+fn is_built_by_sandbox(path: &Path) -> bool {
+    OWN.iter().any(|own| path == Path::new(own))
+}
+
+/// Lists a folder, and ignores errors.
 fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(folder)
         .into_iter()
@@ -218,16 +272,29 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 /// Returns true for a public file, and for a public folder with only such files, such folders and links.
 fn is_public_tree(path: &Path) -> bool {
-    is_public(path)
-        && (path.is_file()
-            || path.is_dir() && entries(path).all(|entry| entry.is_symlink() || is_public_tree(&entry)))
+    if !is_public(path) {
+        return false;
+    }
+    if path.is_file() {
+        return true;
+    }
+    path.is_dir() && entries(path).all(|entry| entry.is_symlink() || is_public_tree(&entry))
 }
 
 /// Returns true if all users can read a path, and only root can replace it.
 fn is_public(path: &Path) -> bool {
+    const OTHERS_READ: u32 = 0o004;
+    const OTHERS_ENTER: u32 = 0o001;
+    const GROUP_OR_OTHERS_WRITE: u32 = 0o022;
+
     path.ancestors().all(|part| {
-        let needed = if part == path { 0o004 } else { 0o001 };
-        fs::metadata(part).is_ok_and(|stat| stat.uid() == 0 && stat.mode() & (needed | 0o022) == needed)
+        let Ok(stat) = fs::metadata(part) else {
+            return false;
+        };
+        let needed = if part == path { OTHERS_READ } else { OTHERS_ENTER };
+        let is_open_to_all = stat.mode() & needed == needed;
+        let only_root_writes = stat.uid() == 0 && stat.mode() & GROUP_OR_OTHERS_WRITE == 0;
+        is_open_to_all && only_root_writes
     })
 }
 
@@ -241,7 +308,7 @@ fn normalized(path: &Path) -> PathBuf {
             result.push(part);
         }
         if result == Path::new("/var/run") {
-            result.push("/run");
+            result = PathBuf::from("/run");
         }
     }
     result
@@ -283,7 +350,7 @@ pub(super) fn mount(bwrap: &mut Command, launch: &LaunchRecord, plan: &Plan, fol
 
 /// Adds the arguments for the folders of the machine, and for Regent's executable.
 pub(crate) fn mount_system(bwrap: &mut Command, plan: &Plan) {
-    // Otherwise, bwrap creates folders that only root can enter.
+    // Create the parents of the mount points explicitly. Only root can enter the parents that bwrap creates by itself.
     for folder in plan.view.parents() {
         bwrap.arg("--dir").arg(folder);
     }
