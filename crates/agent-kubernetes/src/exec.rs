@@ -65,7 +65,7 @@ impl Backend {
             let _ = connection.stdin.write_all((exports + "\n").as_bytes()).await;
             prologue = input::variables(*pid);
         }
-        let writer = if request.stdin && !request.tty {
+        let mut writer = if request.stdin && !request.tty {
             start_shell(client, pod, request, input::writer()).await?
         } else {
             None
@@ -80,8 +80,8 @@ impl Backend {
             let command = in_shell(request, &(input::reader(*writer) + &prologue));
             shell = start_shell(client, pod, &without_input, command).await?;
         }
-        let writer = writer.filter(|_| shell.is_some());
         if shell.is_none() {
+            writer = None;
             shell = start_shell(client, pod, request, in_shell(request, &prologue)).await?;
         }
         drop(holder);

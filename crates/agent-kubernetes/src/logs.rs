@@ -35,12 +35,10 @@ impl Backend {
         let workload = self.existing_workload(session, start_id).await?;
         // The log of an exited program is saved. Its pod is being removed, and would repeat those lines.
         let has_exited = matches!(workload.record.phase, SessionPhase::Exited(_));
-        let pod = workload
-            .current_pod()
-            .filter(|_| !has_exited)
-            .ok_or_else(|| RuntimeError::NotFound {
-                session: session.clone(),
-            })?;
+        let pod = if has_exited { None } else { workload.current_pod() };
+        let pod = pod.ok_or_else(|| RuntimeError::NotFound {
+            session: session.clone(),
+        })?;
         let log = self.pod_log(&pod.name, request, false).await;
         log.map_err(|error| error.with_context(format!("cannot read the log of pod {}", pod.name)))
     }

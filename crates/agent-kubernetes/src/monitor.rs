@@ -147,7 +147,7 @@ impl SessionMonitor {
             return Vec::new();
         }
         let is_first = !std::mem::replace(&mut self.has_reviewed_all, true);
-        let session = session.filter(|_| !is_first);
+        let session = if is_first { None } else { session };
         let mut workloads = self.cache.workloads(session);
         let is_selected = |name: &&SessionName| session.is_none_or(|session| session == *name);
         let reported = self.reported.keys().filter(is_selected);

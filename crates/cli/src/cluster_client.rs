@@ -55,7 +55,11 @@ pub(crate) async fn refresh_members(global: &GlobalOptions, interval: Duration) 
 pub(crate) fn connect_to(url: &str, global: &GlobalOptions) -> anyhow::Result<Client> {
     let mut context = resolve(global)?;
     let urls = parse_urls(url)?;
-    let stored = stored_token(&context).filter(|_| context.has_all(&urls));
+    let stored = if context.has_all(&urls) {
+        stored_token(&context)
+    } else {
+        None
+    };
     context.urls = urls;
     context.members.clear();
     client(&context, api_token().or(stored))

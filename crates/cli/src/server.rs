@@ -153,9 +153,12 @@ fn options(config: &ServerConfig, joined: Option<PathBuf>) -> anyhow::Result<Opt
         Some(_) => config.members.clone().unwrap_or_default(),
         None => required(config.members.clone(), "members")?,
     };
-    let secret_path = match joined.filter(|_| config.cluster_secret_file.is_none()) {
-        Some(received) => received,
-        None => required(config.cluster_secret_file.clone(), "cluster-secret-file")?,
+    let secret_path = if config.cluster_secret_file.is_none()
+        && let Some(received) = joined
+    {
+        received
+    } else {
+        required(config.cluster_secret_file.clone(), "cluster-secret-file")?
     };
     if !members.0.is_empty() && !members.0.contains_key(&node.0) {
         return Err(UsageError(format!(

@@ -36,7 +36,9 @@ pub(crate) struct TerminalFilter {
 /// Keeps a session from leaving text unreadable, the cursor invisible, or reports of the mouse enabled.
 impl Drop for TerminalFilter {
     fn drop(&mut self) {
-        if let Some(terminal) = self.terminal.as_ref().filter(|_| self.needs_reset) {
+        if self.needs_reset
+            && let Some(terminal) = &self.terminal
+        {
             // Fails only if the terminal was closed.
             let _ = rustix::io::write(
                 terminal,
@@ -114,7 +116,10 @@ impl TerminalFilter {
                 _ => is_screen,
             };
             self.needs_reset |= is_permitted;
-            passed.extend(self.sequence.drain(..).filter(|_| is_permitted));
+            if is_permitted {
+                passed.push_str(&self.sequence);
+            }
+            self.sequence.clear();
         }
     }
 }

@@ -79,7 +79,8 @@ impl LeaseGuard {
             self.unacknowledged.pop_first();
         }
         // Counts from now and not from the due time, so that a holder that was frozen sends no burst.
-        (self.last_sent, self.next_keepalive) = (now, now + self.interval());
+        self.last_sent = now;
+        self.next_keepalive = now + self.interval();
         seq
     }
 

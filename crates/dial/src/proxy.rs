@@ -60,7 +60,10 @@ impl Proxies {
         };
         // In a CGI program, clients can set HTTP_PROXY through the `Proxy` request header.
         let is_cgi = variable("REQUEST_METHOD").is_some();
-        let proxy = |name| read(name).or_else(|| read("ALL_PROXY")).filter(|_| !is_cgi);
+        let proxy = |name| {
+            let given = read(name).or_else(|| read("ALL_PROXY"));
+            if is_cgi { None } else { given }
+        };
         let direct = format!("{},{LOOPBACK}", read("NO_PROXY").unwrap_or_default());
         Self {
             http: proxy("HTTP_PROXY"),
@@ -75,12 +78,12 @@ impl Proxies {
             Some("https") => (&self.https, "HTTPS_PROXY or ALL_PROXY"),
             _ => (&self.http, "HTTP_PROXY or ALL_PROXY"),
         };
-        let Some(given) = given
-            .clone()
-            .filter(|_| self.not_direct.intercept(server).is_some())
-        else {
+        let Some(given) = given.clone() else {
             return Ok(None);
         };
+        if self.not_direct.intercept(server).is_none() {
+            return Ok(None);
+        }
         let parsed = Matcher::builder().all(&given).build().intercept(server);
         match parsed.filter(|proxy| proxy.uri().scheme_str() == Some("http")) {
             Some(parsed) => Ok(Some(Proxy {

@@ -307,8 +307,10 @@ impl std::fmt::Display for Problem {
         let code = self.kind.rsplit(':').next().unwrap_or_default();
         write!(f, "{} ({code}): {}", self.title, self.detail)?;
         // The detail of a single invalid field already contains its message.
-        for field in self.fields.iter().filter(|_| self.fields.len() > 1) {
-            write!(f, "\n  {}: {}", field.field, field.message)?;
+        if self.fields.len() > 1 {
+            for field in &self.fields {
+                write!(f, "\n  {}: {}", field.field, field.message)?;
+            }
         }
         Ok(())
     }

@@ -107,7 +107,9 @@ fn reject_settings_of_other_runtimes(config: &AgentConfig, kind: RuntimeKind) ->
         let foreign = settings
             .as_object()
             .and_then(|settings| settings.keys().find(|key| key.starts_with(&prefix)));
-        if let Some(key) = foreign.filter(|_| other != kind) {
+        if other != kind
+            && let Some(key) = foreign
+        {
             return Err(UsageError(format!(
                 "{key} has no effect on the runtime {}: remove it, or set runtime to {}",
                 kind.as_str(),
@@ -251,8 +253,11 @@ pub(crate) mod docker {
             runtime.set_cluster(&cluster);
             let token = Fence::open(data)?.highest()?;
             regent_agent::stop_sessions(&runtime, token).await;
-            for home in runtime.homes().await?.iter().filter(|_| with_homes) {
-                runtime.remove_home(home.home_id, token).await?;
+            let homes = runtime.homes().await?;
+            if with_homes {
+                for home in &homes {
+                    runtime.remove_home(home.home_id, token).await?;
+                }
             }
             runtime.clean_up(token).await?;
             anyhow::Ok(())

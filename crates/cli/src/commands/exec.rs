@@ -124,7 +124,8 @@ async fn execute(args: ExecArgs, global: &GlobalOptions) -> anyhow::Result<u8> {
     let started = Instant::now();
     let (sink, events) = client.exec(&args.name, &program).await?;
     // Until here, a signal ends this process, for example while the session wakes.
-    let (signals, last_signal) = (signals()?, last_signal(signals()?));
+    let forwarded_signals = signals()?;
+    let last_signal = last_signal(signals()?);
     let raw = (args.tty && args.interactive)
         .then(RawTerminal::enter)
         .transpose()?;
@@ -132,7 +133,7 @@ async fn execute(args: ExecArgs, global: &GlobalOptions) -> anyhow::Result<u8> {
     let code = tokio::select! {
         received = receive(events, permit) => received?,
         // If sending fails, output and exit code may still arrive. Otherwise `receive` reports the broken connection.
-        Ok(error) = send(sink, signals, args.interactive, args.tty.then_some(resized)) => {
+        Ok(error) = send(sink, forwarded_signals, args.interactive, args.tty.then_some(resized)) => {
             return Err(error).context("cannot read standard input");
         }
         number = last_signal => 128 + number,

@@ -141,10 +141,8 @@ async fn wait(
     let mut reason = String::new();
     let mut last_output = None;
     let mut note_output = |session: &Session| {
-        if let Some(text) = session
-            .last_output
-            .as_ref()
-            .filter(|_| session.last_output != last_output)
+        if let Some(text) = &session.last_output
+            && session.last_output != last_output
         {
             output::note(&format!("last output of the session:\n{}", output::plain(text)));
             last_output = Some(text.clone());

@@ -153,10 +153,10 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
     // Engines always enforce the limits. For processes that depends on the machine.
     let is_container = s.isolation == Some(Isolation::Container);
     let reported = |key: &str| {
-        s.metadata[key]
-            .as_str()
-            .filter(|_| !is_container)
-            .map(str::to_owned)
+        if is_container {
+            return None;
+        }
+        s.metadata[key].as_str().map(str::to_owned)
     };
     let of = |used: Option<String>, limit: Option<String>| match (used, limit?) {
         (Some(used), limit) => Some(format!("{used} of {limit}")),
@@ -175,7 +175,11 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
     let cpu = used.map(|used| millis(Cpu(used.cpu_millis)));
     let memory = used.map(|used| size(Memory(used.memory_bytes)));
     let disk = used.and_then(|used| used.disk_bytes).map(Memory).map(size);
-    let failure = usage.as_ref().err().filter(|_| s.program_runs);
+    let failure = if s.program_runs {
+        usage.as_ref().err()
+    } else {
+        None
+    };
     let exclusive = if s.exclusive { ", exclusive" } else { "" };
     vec![
         ("Name", Some(s.name.to_string())),

@@ -216,7 +216,9 @@ impl Watchdog {
         if let Some(connection) = &self.connection {
             fds.push(PollFd::new(&connection.stream, PollFlags::IN));
         }
-        if let Some(pidfd) = self.pidfd.as_ref().filter(|_| !self.program_ended) {
+        if !self.program_ended
+            && let Some(pidfd) = &self.pidfd
+        {
             fds.push(PollFd::from_borrowed_fd(pidfd.as_fd(), PollFlags::IN));
         }
         let has_terminal = matches!(self.terminal, Terminal::BorrowedFrom(_));

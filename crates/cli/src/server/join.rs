@@ -57,8 +57,8 @@ pub(crate) async fn run(config: &ServerConfig) -> anyhow::Result<Option<PathBuf>
         config.tls_cert.as_ref(),
         config.tls_key.as_ref(),
     )?;
-    for server in servers.split(',').map(str::trim).filter(|_| !config.plaintext) {
-        if !is_private(server) {
+    for server in servers.split(',').map(str::trim) {
+        if !config.plaintext && !is_private(server) {
             return Err(UsageError(format!(
                 "joining through {server} would send the join token and the cluster secret over the network in plain \
                  text: use https URLs, or allow it with --plaintext"

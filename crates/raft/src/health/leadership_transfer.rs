@@ -22,7 +22,10 @@ pub(crate) async fn transfer(
     let target = loop {
         let caught_up = {
             let metrics = metrics.borrow_and_update();
-            let Some(replication) = metrics.replication.as_ref().filter(|_| metrics.state.is_leader()) else {
+            if !metrics.state.is_leader() {
+                return Err(TransferError::NotLeader);
+            }
+            let Some(replication) = &metrics.replication else {
                 return Err(TransferError::NotLeader);
             };
             let candidates: Vec<u64> = metrics

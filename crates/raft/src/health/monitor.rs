@@ -141,7 +141,10 @@ impl Monitor {
             *alarms = found.iter().cloned().collect();
             !known
         };
-        let Some(found) = found.filter(|_| is_new) else {
+        if !is_new {
+            return;
+        }
+        let Some(found) = found else {
             return;
         };
         metrics::counter!("regent_raft_digest_alarms_total").increment(1);

@@ -78,7 +78,10 @@ impl NodeContext {
                 ..PeerSpeed::default()
             });
         }
-        let peer = self.peers.get(id).filter(|_| self.peers.is_reachable(id))?;
+        let peer = self.peers.get(id)?;
+        if !self.peers.is_reachable(id) {
+            return None;
+        }
         Some(*peer.speed.lock())
     }
 }

@@ -119,7 +119,10 @@ impl Log {
             committed: queued.committed,
         };
         let progress = LogProgress::default();
-        progress.update(|position| (position.vote, position.last) = (queued.vote, queued.last));
+        progress.update(|position| {
+            position.vote = queued.vote;
+            position.last = queued.last;
+        });
         let core = Arc::new(LogCore {
             progress,
             engine,

@@ -44,10 +44,10 @@ impl Node {
         let raft = self.parts.context.raft.get()?;
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
-        let replication = metrics
-            .replication
-            .as_ref()
-            .filter(|_| metrics.state.is_leader())?;
+        if !metrics.state.is_leader() {
+            return None;
+        }
+        let replication = metrics.replication.as_ref()?;
         let last = metrics.last_log_index.unwrap_or(0);
         let behind = replication.iter().filter_map(|(id, matched)| {
             let matched = matched.as_ref()?.index;
