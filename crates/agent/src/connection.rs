@@ -212,7 +212,7 @@ fn closed(reason: String) -> ConnectionEvent {
     }
 }
 
-/// Writes queued messages until the first error. The reader detects the closed socket, or the session its
+/// Writes queued messages until the first error. The reader detects the closed socket, or the controller its
 /// silence.
 async fn write_all(mut sink: SplitSink<WebSocket, Message>, mut to_write: mpsc::Receiver<OutgoingMessage>) {
     while let Some(outgoing) = to_write.recv().await {

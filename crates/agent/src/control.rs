@@ -1,4 +1,4 @@
-//! The agent's session with the control plane, as a pure state machine.
+//! The agent's side of the protocol with the control plane, as a pure state machine.
 //!
 //! Receives events (frames, command outcomes, lost connections) together with the current time, and returns
 //! [`Effect`]s to carry out in order. Sockets, disks and timers are handled by its caller. Invariants:
@@ -12,7 +12,11 @@
 //!   commands with its own fencing token.
 //! - Nodes of another cluster, and nodes with an older revision base of the same cluster, are rejected,
 //!   because they must not decide which sessions run here.
+//!
+//! This file handles the connection and the lease. `commands` takes a command from its delivery to its report, and `sessions`
+//! handles what the agent observes about sessions. The other modules hold parts of the state, or build frames.
 
+mod commands;
 pub(crate) mod effect;
 pub(crate) mod exited;
 pub(crate) mod inventory;
@@ -21,16 +25,16 @@ pub(crate) mod liveness;
 pub(crate) mod membership;
 pub(crate) mod report;
 pub(crate) mod runs;
+mod sessions;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroUsize;
 
 use regent_types::frame::{
-    Ack, AgentFrame, CommandFrame, DiskReport, Empty, Heartbeat, HeldLease, Hello, HomeSize, Homes, Members,
-    PROTOCOL, ServerFrame, Welcome,
+    AgentFrame, DiskReport, Empty, Heartbeat, HeldLease, Hello, HomeSize, Homes, Members, PROTOCOL,
+    ServerFrame, Welcome,
 };
 use regent_types::{ClusterId, FencingToken, SessionName, stream};
-use serde::Deserialize as _;
 
 pub use self::effect::{Effect, Fatal};
 pub use self::exited::EXITED_SESSION_RETENTION;
@@ -40,17 +44,13 @@ use self::leadership::{Leadership, LeadershipEffect};
 use self::liveness::{Due, Liveness};
 use self::membership::ClusterCheck;
 pub use self::membership::ClusterIdentity;
+use self::runs::RunTable;
 pub use self::runs::{MAX_PARALLEL, MAX_QUEUED, MAX_REMEMBERED, key_of};
-use self::runs::{RunStatus, RunTable};
 pub use crate::clock::Millis;
-use crate::execute::action::{CommandScope, WAITS_FOR, mark_ready};
 use crate::execute::journal::{Outcome, RunKey};
-use regent_runtime::{Exit, HomeReport, Observed, ObservedState, SessionRef, StartId};
+use regent_runtime::{HomeReport, Observed};
 
-/// Minimum interval between progress reports of one command.
-const PROGRESS_INTERVAL: Millis = 1_000;
-
-/// State with which a session starts.
+/// State with which a controller starts.
 #[derive(Debug, Clone, Default)]
 pub struct InitialState {
     /// Replica name and lease. `None` for an agent without replicas, which leads whenever it is connected.
@@ -77,7 +77,7 @@ enum Shutdown {
     Machine,
 }
 
-/// State machine of the session with the control plane.
+/// State machine of the protocol with the control plane.
 #[derive(Debug)]
 pub struct Controller {
     leadership: Option<Leadership>,
@@ -104,9 +104,9 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// Creates a session without a connection.
+    /// Creates a controller without a connection.
     pub fn new(known: InitialState) -> Self {
-        let mut session = Self {
+        let mut controller = Self {
             leadership: known.replica.map(Leadership::new),
             runtime_id: known.runtime_id,
             boot_id: known.boot_id,
@@ -125,9 +125,9 @@ impl Controller {
             effects: VecDeque::new(),
         };
         for (key, outcome) in known.outcomes {
-            session.remember(key, outcome);
+            controller.remember(key, outcome);
         }
-        session
+        controller
     }
 
     /// Returns the next effect to carry out.
@@ -140,7 +140,7 @@ impl Controller {
         self.connection.is_welcomed()
     }
 
-    /// Starts the session on a new connection. `found` lists all sessions of the runtime, read after the last
+    /// Sends `hello` on a new connection. `found` lists all sessions of the runtime, read after the last
     /// connection was lost.
     pub fn connected(&mut self, now: Millis, found: &[Observed]) {
         self.connection = Liveness::AwaitingWelcome { since: now };
@@ -173,7 +173,7 @@ impl Controller {
             ServerFrame::Superseded(reason) => self.effects.push_back(Effect::Exit(Fatal::Superseded {
                 reason: reason.reason,
             })),
-            // Nodes request streams only from the leader. A deposed one answers, too: it changes nothing.
+            // Nodes request streams only from the leader. A deposed leader answers too, because a stream changes no state.
             ServerFrame::StreamOpen(request) => self.effects.push_back(Effect::OpenStream(Box::new(request))),
             // The caller chooses the node.
             ServerFrame::Members(_) => {}
@@ -187,35 +187,6 @@ impl Controller {
             | ServerFrame::LeaseObserved(_)
             | ServerFrame::LeaseRenewed(_) => self.handle_lease_frame(now, &frame),
         }
-    }
-
-    /// Handles the recorded outcome of a command.
-    pub fn finished(&mut self, now: Millis, command: &CommandFrame, outcome: Outcome) {
-        let key = key_of(command);
-        let redelivered = self.runs.finish(&key);
-        if let CommandScope::Session(session) = CommandScope::of(command) {
-            self.progress_sent_at.remove(&session);
-        }
-        if let Outcome::Completed { result } = &outcome {
-            self.inventory
-                .record_completed(command, result[WAITS_FOR].as_str());
-        }
-        let redelivered = redelivered.filter(|redelivered| self.accepts_token(redelivered.token));
-        if matches!(outcome, Outcome::Failed { .. }) && !self.is_current_leadership(command.token) {
-            // The command may have failed because the leadership ended. The next leader, possibly this
-            // replica, must execute it again.
-            self.runs.forget(&key);
-            if let Some(redelivered) = redelivered {
-                self.runs.enqueue_first(redelivered);
-            }
-        } else {
-            let requested = redelivered.is_some() || self.accepts_token(command.token);
-            self.remember(key.clone(), outcome.clone());
-            if requested {
-                self.report(now, key, outcome);
-            }
-        }
-        self.start_queued(now);
     }
 
     /// Completes the takeover under this token. `found` lists all sessions of the runtime, read after the
@@ -255,28 +226,6 @@ impl Controller {
         self.apply_leadership(now);
     }
 
-    /// Handles the exit of a session's program.
-    pub fn exited(
-        &mut self,
-        now: Millis,
-        session: &SessionName,
-        start_id: StartId,
-        exit: Exit,
-        last_output: Option<String>,
-    ) {
-        // The program has not failed. After the boot it counts as missing, and starts again.
-        if self.shutdown == Some(Shutdown::Machine) {
-            return;
-        }
-        let keep = self.tracks_exits();
-        self.inventory
-            .record_exit(session, start_id, (exit, last_output), keep);
-        if self.may_act(now) {
-            self.report_exits(now);
-            self.start_queued(now);
-        }
-    }
-
     /// Reports the homes of the runtime, so that the control plane finds those that it does not know.
     pub fn homes_listed(&mut self, now: Millis, homes: &[HomeReport]) {
         if self.may_act(now) {
@@ -286,23 +235,6 @@ impl Controller {
                 }));
             }
         }
-    }
-
-    /// Reports the programs in a list that no command has started, so that the control plane stops them. A list can be out of
-    /// date, so two must agree. Returns true if another list is needed.
-    pub fn sessions_listed(&mut self, now: Millis, found: &[Observed]) -> bool {
-        let may_act = self.may_act(now);
-        let idle = found
-            .iter()
-            .filter(|one| may_act && self.runs.running_for(&one.session).is_none());
-        for one in self.inventory.confirm_unexpected(idle) {
-            // A start that waits has no command between two runs. Only the control plane knows whether another one follows.
-            if one.state != ObservedState::Starting {
-                tracing::warn!(session = %one.session, start = %one.start_id, "found an unexpected session; reporting it");
-            }
-            self.send(AgentFrame::Status(report::session(one)));
-        }
-        !self.inventory.unexpected.is_empty()
     }
 
     /// Reports whether this machine can start sessions.
@@ -349,95 +281,6 @@ impl Controller {
     pub fn home_measured(&mut self, now: Millis, size: HomeSize) {
         if self.may_act(now) {
             self.send(AgentFrame::HomeSize(size));
-        }
-    }
-
-    /// Returns whether this or a newer start of the session has exited.
-    pub fn has_exited(&self, session: &SessionName, start_id: StartId) -> bool {
-        self.inventory.exited.has_exited(session, start_id)
-    }
-
-    /// Handles a session that must end with `exit`, as `details` explain. Returns it if the caller must halt it now. Its
-    /// commands then wait until [`Controller::halt_finished`] is called.
-    pub fn begin_halt(
-        &mut self,
-        now: Millis,
-        session: SessionName,
-        start_id: StartId,
-        exit: Exit,
-        details: String,
-    ) -> Option<SessionRef> {
-        let busy = self.runs.running_for(&session).is_some() || self.runs.halting.contains(&session);
-        if busy || self.shutdown.is_some() || !self.may_act(now) || self.has_exited(&session, start_id) {
-            return None;
-        }
-        self.runs.halting.insert(session.clone());
-        self.inventory
-            .halted
-            .insert(session.clone(), (start_id, exit, details));
-        self.highest = self.highest.max(self.granted.unwrap_or_default());
-        Some(SessionRef {
-            session,
-            start_id,
-            token: self.highest,
-        })
-    }
-
-    /// Starts the commands that waited for a halt. If it succeeded, call [`Controller::exited`] first.
-    pub fn halt_finished(&mut self, now: Millis, session: &SessionRef) {
-        self.runs.halting.remove(&session.session);
-        if !self.has_exited(&session.session, session.start_id) {
-            self.inventory.halted.remove(&session.session);
-        }
-        self.start_queued(now);
-    }
-
-    /// Reports a session as ready, unless it `waits_for` a condition. Returns false if this process must not report now.
-    pub fn readiness(
-        &mut self,
-        now: Millis,
-        session: SessionName,
-        start_id: StartId,
-        waits_for: Option<String>,
-    ) -> bool {
-        if self.may_act(now) {
-            self.inventory.waits_for.insert(start_id, waits_for.clone());
-            self.send(report::readiness(session, start_id, waits_for));
-        }
-        self.may_act(now)
-    }
-
-    /// Reports a change of a running session, such as a new URL.
-    pub fn changed(&mut self, now: Millis, observed: Observed, reason: String) {
-        if self.may_act(now) && self.inventory.is_live(&observed.session, observed.start_id) {
-            self.send(report::changed(observed, reason));
-        }
-    }
-
-    /// Reports a session that its backend has interrupted, or runs again. Returns true if that is new, so that the caller
-    /// restarts the checks of the session.
-    pub fn rescheduled(&mut self, now: Millis, observed: &Observed) -> bool {
-        let is_busy = self.runs.running_for(&observed.session).is_some();
-        if is_busy || !self.may_act(now) || !self.inventory.record_scheduling(observed) {
-            return false;
-        }
-        self.send(report::rescheduled(observed));
-        true
-    }
-
-    /// Reports progress of the command that is running for this session.
-    pub fn progressed(&mut self, now: Millis, session: &SessionName, message: String, percent: Option<u32>) {
-        // Each report is a write to the replicated log.
-        let soon = self
-            .progress_sent_at
-            .get(session)
-            .is_some_and(|last| now < last + PROGRESS_INTERVAL);
-        if soon || !self.may_act(now) {
-            return;
-        }
-        if let Some(key) = self.runs.running_for(session) {
-            self.progress_sent_at.insert(session.clone(), now);
-            self.send(report::progress(key, message, percent));
         }
     }
 
@@ -521,8 +364,8 @@ impl Controller {
     }
 
     /// Returns the token under which a replica may act, and until when.
-    pub fn permit(&self) -> Option<(FencingToken, Millis)> {
-        self.leadership.as_ref().and_then(Leadership::permit)
+    pub fn lease_validity(&self) -> Option<(FencingToken, Millis)> {
+        self.leadership.as_ref().and_then(Leadership::lease_validity)
     }
 
     /// Returns the longest time that a replica with a lease may wait for a node to answer, or before it connects again.
@@ -598,10 +441,13 @@ impl Controller {
 
     fn handle_lease_frame(&mut self, now: Millis, frame: &ServerFrame) {
         // A lost lease counts immediately. All other lease frames answer requests of a welcomed connection.
-        let early = !self.is_up() && !matches!(frame, ServerFrame::LeaseLost(_));
-        let Some(leadership) = self.leadership.as_mut().filter(|_| !early) else {
-            tracing::debug!("ignored unexpected lease frame");
-            return;
+        let is_expected = self.is_up() || matches!(frame, ServerFrame::LeaseLost(_));
+        let leadership = match &mut self.leadership {
+            Some(leadership) if is_expected => leadership,
+            Some(_) | None => {
+                tracing::debug!("ignored unexpected lease frame");
+                return;
+            }
         };
         match frame {
             ServerFrame::LeaseGranted(grant) => leadership.granted(now, grant, self.highest),
@@ -663,117 +509,6 @@ impl Controller {
         self.is_up() && leadership.is_none_or(|leadership| leadership.may_act(now))
     }
 
-    /// Returns whether the current connection delivers commands with this token.
-    fn accepts_token(&self, token: FencingToken) -> bool {
-        let leadership = self.leadership.as_ref();
-        self.is_up() && leadership.is_none_or(|leadership| leadership.leading_token() == Some(token))
-    }
-
-    /// Returns whether the leadership with this token is still current.
-    fn is_current_leadership(&self, token: FencingToken) -> bool {
-        let leadership = self.leadership.as_ref();
-        leadership.is_none_or(|leadership| leadership.taken_over_token() == Some(token))
-    }
-
-    fn handle_command(&mut self, now: Millis, command: CommandFrame) {
-        if !self.leads() || self.shutdown.is_some() {
-            tracing::debug!(command = %command.command_id, "ignored command: not leading or shutting down");
-            return;
-        }
-        let key = key_of(&command);
-        if command.token > self.highest && self.is_replica() {
-            let refusal = Outcome::Failed {
-                error: format!(
-                    "fencing token {} is newer than {}, under which this replica leads",
-                    command.token, self.highest
-                ),
-                retryable: true,
-                is_home_missing: false,
-            };
-            self.send(report::outcome(key, refusal));
-            return;
-        }
-        match self.runs.status(&command) {
-            RunStatus::Done(outcome) => {
-                tracing::debug!(command = %key.command, run = key.run, "answered redelivered command with its recorded outcome");
-                self.report(now, key, outcome);
-                return;
-            }
-            RunStatus::InProgress => {
-                self.acknowledge(key);
-                return;
-            }
-            RunStatus::New => {}
-        }
-        // The control plane has given up a command that still waits for its home, or it would not send the next one.
-        let scope = CommandScope::of(&command);
-        self.runs
-            .drop_if(|queued| CommandScope::of(queued) == scope && self.inventory.is_blocked(queued));
-        let token = command.token;
-        let is_blocked = self.inventory.is_blocked(&command);
-        if token < self.highest {
-            self.send(report::outcome(key, stale_token(token, self.highest)));
-        } else if self.runs.enqueue(command) {
-            self.highest = token;
-            self.acknowledge(key.clone());
-            if is_blocked {
-                let message = "waiting for the end of an earlier session that still uses the home";
-                self.send(report::progress(key, message.to_owned(), None));
-            }
-            self.start_queued(now);
-        } else {
-            tracing::warn!(command = %key.command, queued = MAX_QUEUED, "command queue is full; waiting for redelivery");
-        }
-    }
-
-    /// Starts queued commands, oldest first, except for sessions with a running command.
-    fn start_queued(&mut self, now: Millis) {
-        if !self.may_act(now) || self.shutdown.is_some() {
-            return;
-        }
-        while let Some(command) = self.runs.start_next(|command| self.inventory.is_blocked(command)) {
-            // The fence may have been raised while the command was queued.
-            if command.token < self.highest {
-                let key = key_of(&command);
-                self.runs.forget(&key);
-                self.send(report::outcome(key, stale_token(command.token, self.highest)));
-            } else {
-                self.effects.push_back(Effect::Execute(Box::new(command)));
-            }
-        }
-    }
-
-    fn remember(&mut self, key: RunKey, outcome: Outcome) {
-        for forgotten in self.runs.remember(key, outcome) {
-            self.effects.push_back(Effect::Forget(forgotten));
-        }
-    }
-
-    /// Returns whether this process must report exits. A standby does not: the leader reports them, and a
-    /// takeover lists all sessions.
-    fn tracks_exits(&self) -> bool {
-        self.leadership.as_ref().is_none_or(Leadership::has_token)
-    }
-
-    fn report_exits(&mut self, now: Millis) {
-        for (session, start_id, exit, last_output) in self.inventory.exited.take_unreported(now) {
-            let report = report::exit(session, start_id, exit, last_output);
-            self.send(AgentFrame::Status(self.inventory.with_cause(report)));
-        }
-    }
-
-    fn remove_exited(&mut self, now: Millis) {
-        for (session, start_id) in self.inventory.exited.take_removable(now) {
-            self.inventory.halted.remove(&session);
-            let token = self.highest;
-            self.effects.push_back(Effect::Remove(SessionRef {
-                session,
-                start_id,
-                token,
-            }));
-        }
-    }
-
     fn heartbeat(&mut self) {
         self.send(AgentFrame::Heartbeat(Heartbeat {
             status: "online".to_owned(),
@@ -787,29 +522,6 @@ impl Controller {
         self.effects.push_back(Effect::Ping);
     }
 
-    fn acknowledge(&mut self, key: RunKey) {
-        self.send(AgentFrame::Ack(Ack {
-            command_id: key.command,
-            run: Some(key.run),
-        }));
-    }
-
-    /// Reports the outcome of a run, now or once the lease's guard is valid again.
-    fn report(&mut self, now: Millis, key: RunKey, mut outcome: Outcome) {
-        // The control plane ignores a report of readiness that comes before the outcome.
-        if let Outcome::Completed { result } = &mut outcome
-            && StartId::deserialize(&result["startId"])
-                .is_ok_and(|start_id| self.inventory.waits_for.get(&start_id) == Some(&None))
-        {
-            mark_ready(result);
-        }
-        if self.may_act(now) {
-            self.send(report::outcome(key, outcome));
-        } else {
-            self.runs.defer_report(key);
-        }
-    }
-
     fn send(&mut self, frame: AgentFrame) {
         self.effects.push_back(Effect::Send(Box::new(frame)));
     }
@@ -817,14 +529,5 @@ impl Controller {
     fn reconnect(&mut self, reason: String) {
         self.disconnected();
         self.effects.push_back(Effect::Reconnect(reason));
-    }
-}
-
-/// Returns the outcome of a command with an outdated fencing token.
-fn stale_token(requested: FencingToken, highest: FencingToken) -> Outcome {
-    Outcome::Failed {
-        error: regent_runtime::fence::FenceError::Fenced { requested, highest }.to_string(),
-        retryable: false,
-        is_home_missing: false,
     }
 }

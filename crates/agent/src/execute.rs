@@ -3,13 +3,13 @@
 //! Each command runs in its own task, so a slow command never blocks the connection to the control plane.
 //! [`Controller`](crate::control::Controller) decides which commands run, and in which order.
 //!
-//! Invariant: each command passes these steps in order: **permit, fence, intent, permit, action, outcome**.
+//! Invariant: each command passes these steps in order: **lease check, fence, intent, lease check, action, outcome**.
 //!
-//! - The permit is valid only while the replica certainly holds the agent's lease. A replica whose process was
+//! - The lease check passes only while the replica certainly holds the agent's lease. A replica whose process was
 //!   suspended therefore starts nothing until its lease is renewed.
 //! - The fence rejects commands of an older leader before anything is written.
 //! - The intent is durable before the action starts, and the outcome is durable before it is reported.
-//! - If the permit or the fence prevents the action, no outcome is recorded, because the newer leader may be
+//! - If the lease check or the fence prevents the action, no outcome is recorded, because the newer leader may be
 //!   executing the same run and uses the same journal entry.
 //!
 //! Only starts require a recorded intent. Other actions continue if the journal cannot be written, so that
@@ -19,7 +19,7 @@ pub mod action;
 pub(crate) mod condition;
 mod exclusive;
 pub mod journal;
-pub mod permit;
+pub mod lease_check;
 pub mod recovery;
 
 use std::path::Path;
@@ -32,7 +32,7 @@ use regent_types::{AgentId, FencingToken, HomeId};
 
 use self::action::{Action, ActionKind, CommandScope, mark_ready, result_of};
 use self::journal::{Intent, Journal, Outcome, RunKey};
-use self::permit::{NotPermitted, Permit};
+use self::lease_check::{LeaseCheck, LeaseNotHeld};
 use crate::assignment;
 use crate::clock::unix_ms;
 use crate::control::runs::key_of;
@@ -40,10 +40,10 @@ use crate::disk::{self, Disk};
 use crate::error_chain::error_chain;
 use crate::host_lease::HostLease;
 use crate::logs::SessionLogs;
-use crate::saves::Saves;
+use crate::saves::SaveService;
 use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::saved_logs::SavedLogs;
-use regent_runtime::{FULL_GRACE, Observed, Runtime, RuntimeError, SessionRef, run_blocking};
+use regent_runtime::{FULL_GRACE, Observed, Runtime, RuntimeError, SessionRef, StartSpec, run_blocking};
 
 /// Maximum duration of an action, also if the control plane sets no deadline. Later commands for the session
 /// wait for it, and an engine may never answer.
@@ -57,7 +57,7 @@ const HALT_TIMEOUT: Duration = Duration::from_mins(1);
 pub enum ExecutorError {
     /// The replica does not hold the lease.
     #[error(transparent)]
-    NotPermitted(#[from] NotPermitted),
+    LeaseNotHeld(#[from] LeaseNotHeld),
     /// The fence rejected the token or is unusable.
     #[error(transparent)]
     Fence(#[from] FenceError),
@@ -94,12 +94,12 @@ pub struct Executor {
     pub(crate) fence: Fence,
     journal: Journal,
     pub(crate) disk: Arc<Disk>,
-    permit: Permit,
+    lease_check: LeaseCheck,
     logs: SessionLogs,
     /// `None` if the runtime rejects exclusive sessions.
     pub(crate) host_lease: Option<HostLease>,
     /// `None` if the runtime cannot save homes.
-    pub(crate) saves: Option<Arc<Saves>>,
+    pub(crate) saves: Option<Arc<SaveService>>,
     /// Networks that are added to those of each template.
     pub(crate) allowed_networks: Arc<[Cidr]>,
 }
@@ -119,7 +119,7 @@ impl Executor {
         agent: AgentId,
         runtime: Arc<dyn Runtime>,
         data: &Path,
-        permit: Permit,
+        lease_check: LeaseCheck,
     ) -> Result<Self, ExecutorError> {
         let fence = Fence::open(data)?;
         let journal = Journal::open(data).map_err(ExecutorError::Journal)?;
@@ -130,7 +130,7 @@ impl Executor {
             runtime,
             fence,
             journal,
-            permit,
+            lease_check,
             host_lease: None,
             saves: None,
             allowed_networks: Arc::default(),
@@ -223,6 +223,7 @@ impl Executor {
                 };
             }
         };
+
         let intent = Intent {
             session: match CommandScope::of(command) {
                 CommandScope::Session(session) => Some(session),
@@ -233,7 +234,7 @@ impl Executor {
             token: command.token,
             started_at_ms: unix_ms(),
         };
-        let starts = matches!(action, Action::Start(_));
+        let requires_intent = matches!(action, Action::Start(_));
         let may_use_ballast = match &action {
             // A program that has failed on a full disk would only fill it again, and leave its owner no room to clean up.
             Action::Start(spec) => !spec.is_automatic_restart,
@@ -243,15 +244,16 @@ impl Executor {
         if may_use_ballast {
             self.disk.clone().make_room().await;
         }
-        match self.begin(key.clone(), intent.clone(), starts).await {
+
+        match self.begin(key.clone(), intent.clone(), requires_intent).await {
             Ok(None) => {}
             Ok(Some(outcome)) => return outcome,
-            Err(ExecutorError::NotPermitted(error)) => return not_permitted(&error),
+            Err(ExecutorError::LeaseNotHeld(error)) => return lease_not_held(&error),
             Err(error) => {
                 tracing::error!(%error, "failed to start command");
                 let retryable = match &error {
                     ExecutorError::Fence(fence) => fence.is_retryable(),
-                    ExecutorError::Journal(_) | ExecutorError::NotPermitted(_) => true,
+                    ExecutorError::Journal(_) | ExecutorError::LeaseNotHeld(_) => true,
                 };
                 return Outcome::Failed {
                     error: error_chain(&error),
@@ -260,9 +262,10 @@ impl Executor {
                 };
             }
         }
+
         // Checks again, because writing the record may have taken long.
-        if let Err(error) = self.permit.check(command.token) {
-            return not_permitted(&error);
+        if let Err(error) = self.lease_check.check(command.token) {
+            return lease_not_held(&error);
         }
         let within = command
             .deadline
@@ -306,7 +309,7 @@ impl Executor {
 
     /// Removes the remains of a session that exited. Its home stays.
     pub async fn remove(&self, session: &SessionRef) {
-        if self.permit.check(session.token).is_err() {
+        if self.lease_check.check(session.token).is_err() {
             tracing::debug!(session = %session.session, "not leading; the leader removes this exited session");
             return;
         }
@@ -336,9 +339,9 @@ impl Executor {
 
     /// Ends the program of a session that is unhealthy or too large. Needs no journal entry, because no command requested it.
     pub(crate) async fn halt(&self, session: &SessionRef, grace: Duration) -> Result<(), String> {
-        let this = self.clone();
+        let executor = self.clone();
         let token = session.token;
-        run_blocking(move || this.admit(token))
+        run_blocking(move || executor.admit(token))
             .await
             .map_err(|error| error_chain(&error))?;
         let halt = self.keep_log(session, self.runtime.halt(session, grace));
@@ -349,27 +352,27 @@ impl Executor {
 
     /// Fails unless this process certainly leads under this token. Blocks.
     fn admit(&self, token: FencingToken) -> Result<(), ExecutorError> {
-        self.permit.check(token)?;
+        self.lease_check.check(token)?;
         self.fence.admit(token)?;
-        Ok(self.permit.check(token)?)
+        Ok(self.lease_check.check(token)?)
     }
 
-    /// Checks permit and fence, and records the intent. If the journal cannot be written, fails only if
-    /// `required` is true. Returns the outcome if the run already finished.
+    /// Checks lease and fence, and records the intent. If the journal cannot be written, fails only if
+    /// `requires_intent` is true. Returns the outcome if the run already finished.
     async fn begin(
         &self,
         key: RunKey,
         intent: Intent,
-        required: bool,
+        requires_intent: bool,
     ) -> Result<Option<Outcome>, ExecutorError> {
         let fence = self.fence.clone();
         let journal = self.journal.clone();
-        let permit = self.permit.clone();
+        let lease_check = self.lease_check.clone();
         run_blocking(move || {
-            permit.check(intent.token)?;
+            lease_check.check(intent.token)?;
             fence.admit(intent.token)?;
             let before = match journal.begin(&key, intent) {
-                Err(error) if !required => {
+                Err(error) if !requires_intent => {
                     tracing::warn!(%error, "failed to record the intent; acting without it");
                     None
                 }
@@ -406,40 +409,7 @@ impl Executor {
 
     async fn act(&self, action: &Action, command: &CommandFrame) -> Result<serde_json::Value, RuntimeError> {
         match action {
-            Action::Start(spec) => {
-                if let Some(assignment) = action::home_assignment_of(command) {
-                    assignment::admit(&*self.runtime, spec.home.id, assignment).await?;
-                }
-                let mut earlier = spec.start_id;
-                earlier.revision.0 = earlier.revision.0.saturating_sub(1);
-                if let Some(saves) = &self.saves
-                    && let Err(error) = saves.check_start(spec, action::home_origin_of(command)).await
-                {
-                    // A restore waits for the end of the program that this start would have replaced.
-                    if matches!(error, RuntimeError::HomeNotFound { .. }) {
-                        let replaced = SessionRef {
-                            session: spec.session.clone(),
-                            start_id: earlier,
-                            token: spec.token,
-                        };
-                        let stop = self.runtime.stop(&replaced, Duration::ZERO);
-                        self.logs.save_during(&spec.session, earlier, stop).await?;
-                    }
-                    return Err(error);
-                }
-                let spec = &self.disk.with_tolerance(spec).await?;
-                if let Some(exclusive) = spec.exclusive {
-                    self.permit_start(spec, exclusive.host_token).await?;
-                }
-                let start = self.runtime.start(spec);
-                // A new session has no earlier log, and the one of another session was saved by its stop.
-                let started = if spec.generation > 1 {
-                    self.logs.save_during(&spec.session, earlier, start).await
-                } else {
-                    start.await
-                };
-                Ok(self.result_of_start(&started?).await)
-            }
+            Action::Start(spec) => self.start(spec, command).await,
             Action::Stop(session, grace, home) => {
                 let stop = self.runtime.stop(session, *grace);
                 match self
@@ -464,10 +434,52 @@ impl Executor {
             }
             Action::Hibernate(session) => {
                 let hibernated = self.keep_log(session, self.runtime.hibernate(session)).await;
-                hibernated.map(|one| result_of(&one))
+                hibernated.map(|observed| result_of(&observed))
             }
             Action::Wake(session) => Ok(self.result_of_start(&self.runtime.wake(session).await?).await),
         }
+    }
+
+    async fn start(
+        &self,
+        spec: &StartSpec,
+        command: &CommandFrame,
+    ) -> Result<serde_json::Value, RuntimeError> {
+        if let Some(assignment) = action::home_assignment_of(command) {
+            assignment::admit(&*self.runtime, spec.home.id, assignment).await?;
+        }
+
+        // Upper bound of the ids of earlier starts of this session.
+        let mut earlier = spec.start_id;
+        earlier.revision.0 = earlier.revision.0.saturating_sub(1);
+        if let Some(saves) = &self.saves
+            && let Err(error) = saves.check_start(spec, action::home_origin_of(command)).await
+        {
+            // A restore waits for the end of the program that this start would have replaced.
+            if matches!(error, RuntimeError::HomeNotFound { .. }) {
+                let replaced = SessionRef {
+                    session: spec.session.clone(),
+                    start_id: earlier,
+                    token: spec.token,
+                };
+                let stop = self.runtime.stop(&replaced, Duration::ZERO);
+                self.logs.save_during(&spec.session, earlier, stop).await?;
+            }
+            return Err(error);
+        }
+
+        let spec = &self.disk.with_tolerance(spec).await?;
+        if let Some(exclusive) = spec.exclusive {
+            self.permit_start(spec, exclusive.host_token).await?;
+        }
+        let start = self.runtime.start(spec);
+        // A new session has no earlier log, and the one of another session was saved by its stop.
+        let started = if spec.generation > 1 {
+            self.logs.save_during(&spec.session, earlier, start).await
+        } else {
+            start.await
+        };
+        Ok(self.result_of_start(&started?).await)
     }
 
     async fn remove_home(&self, home: HomeId, token: FencingToken) -> Result<(), RuntimeError> {
@@ -497,7 +509,7 @@ impl Executor {
     }
 }
 
-fn not_permitted(error: &NotPermitted) -> Outcome {
+fn lease_not_held(error: &LeaseNotHeld) -> Outcome {
     Outcome::Failed {
         error: error.to_string(),
         retryable: true,

@@ -41,6 +41,14 @@ pub(crate) struct HealthChecks {
     sessions: BTreeMap<SessionName, CheckedSession>,
 }
 
+/// Readiness of a session when its checks start.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Readiness {
+    /// The result of a command has reported the session as ready.
+    Confirmed,
+    Unknown,
+}
+
 struct CheckedSession {
     start_id: StartId,
     notes: StartNotes,
@@ -68,12 +76,12 @@ impl HealthChecks {
     pub(crate) fn adopt(&mut self, found: &[Observed]) {
         self.sessions.clear();
         self.disk.policy.lock().clear();
-        for one in found {
-            if !matches!(one.state, ObservedState::Exited(_)) {
-                self.insert(&one.session, one.start_id, one.notes.clone(), None);
+        for observed in found {
+            if !matches!(observed.state, ObservedState::Exited(_)) {
+                self.insert(&observed.session, observed.start_id, observed.notes.clone(), None);
             }
-            if one.state == ObservedState::Running {
-                self.resume(&one.session, false);
+            if observed.state == ObservedState::Running {
+                self.resume(&observed.session);
             }
         }
     }
@@ -85,20 +93,24 @@ impl HealthChecks {
         }
     }
 
-    /// Handles the end of a command. `completed` is its action, or `None` if it failed. `is_ready` is true if its result
-    /// says that the session is ready.
-    pub(crate) fn finished(&mut self, session: &SessionName, completed: Option<&Action>, is_ready: bool) {
+    /// Handles the end of a command. `completed` is its action, or `None` if it failed.
+    pub(crate) fn finished(
+        &mut self,
+        session: &SessionName,
+        completed: Option<&Action>,
+        readiness: Readiness,
+    ) {
         match completed {
             Some(Action::Start(spec)) => {
                 let initial_size = spec.home.may_create.then(Amount::default);
                 self.insert(session, spec.start_id, spec.notes(), initial_size);
-                self.resume(session, is_ready);
+                self.start_checks(session, readiness);
             }
             Some(Action::Stop(target, ..)) => {
                 self.remove(session, target.start_id);
             }
             Some(Action::Hibernate(_) | Action::RemoveHome(..)) => {}
-            Some(Action::Wake(_)) | None => self.resume(session, is_ready),
+            Some(Action::Wake(_)) | None => self.start_checks(session, readiness),
         }
     }
 
@@ -133,8 +145,12 @@ impl HealthChecks {
         );
     }
 
-    /// Restarts the checks of a session.
-    pub(crate) fn resume(&mut self, session: &SessionName, is_ready: bool) {
+    /// Restarts the checks of a session, including the wait for its readiness.
+    pub(crate) fn resume(&mut self, session: &SessionName) {
+        self.start_checks(session, Readiness::Unknown);
+    }
+
+    fn start_checks(&mut self, session: &SessionName, readiness: Readiness) {
         let Some(checked) = self.sessions.get_mut(session) else {
             return;
         };
@@ -159,7 +175,7 @@ impl HealthChecks {
             enabled: self.enabled.clone(),
             reports: self.reports.clone(),
         };
-        if !is_ready && (has_port || check.is_some()) {
+        if readiness == Readiness::Unknown && (has_port || check.is_some()) {
             tokio::spawn(readiness::wait(monitor.clone(), has_port));
         }
         if check.is_some() {

@@ -98,9 +98,9 @@ impl HostLease {
         grants.retain(|_, stored| stored.has_changed().is_ok());
         let stored = grants.entry(token).or_insert_with(|| {
             let (sender, stored) = watch::channel(Deadline::default());
-            let this = self.clone();
+            let lease = self.clone();
             tokio::spawn(self.stop.clone().run_until_cancelled_owned(async move {
-                if let Err(error) = this.renew(token, &sender).await {
+                if let Err(error) = lease.renew(token, &sender).await {
                     tracing::error!(%error, %token, "failed to store the host lease; exclusive sessions stop unless a retry succeeds");
                 }
             }));

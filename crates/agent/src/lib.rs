@@ -3,7 +3,7 @@
 //! - [`run`] starts the agent. `service` is the main loop, `attempt` connects to a node, `connection` is one
 //!   WebSocket, and `shutdown` stops the sessions of `regent dev`.
 //! - [`control`] decides what to send, execute and reject. It is a pure state machine without I/O.
-//! - [`execute`] executes commands while its permit is valid: it checks the fence, records the intent in the journal, runs
+//! - [`execute`] executes commands while it holds the lease: it checks the fence, records the intent in the journal, runs
 //!   the action on the [runtime](regent_runtime) and records the outcome.
 //! - `health` runs the health checks of sessions, `disk` watches their disk space, and `host_lease` renews the lease of
 //!   exclusive ones.

@@ -3,8 +3,8 @@
 //! The stop needs no control plane, because that may be shutting down too. The log keeps the sessions as they are. After the boot
 //! the agent no longer has them, so the running ones start again, and the hibernated ones at their wake.
 //!
-//! Every replica does this, one after the other, because none may lead. The stops are idempotent, and they only end programs that
-//! the machine is about to kill.
+//! Every replica does this, one after the other, because there may be no leader. The stops are idempotent, and they only end
+//! programs that the machine is about to kill.
 
 use std::fs::File;
 use std::path::Path;
@@ -17,8 +17,8 @@ use tokio::time::{sleep, timeout};
 use crate::error_chain::error_chain;
 use crate::execute::Executor;
 
-/// Time for the announcement to reach the log, and for the other replicas to get their signal. A leader without it would report
-/// the stops as exits.
+/// Time for the announcement to reach the log, and for the other replicas to get their signal. A leader that has not got the
+/// signal yet would report the stops as exits.
 const ANNOUNCE_DELAY: Duration = Duration::from_secs(1);
 /// Timeout of all stops. Twice the longest `stopTimeout`.
 const STOP_TIMEOUT: Duration = Duration::from_mins(2);
@@ -63,12 +63,12 @@ async fn stop_all(executor: &Executor, runtime: &dyn Runtime) {
     // An exit that was not reported yet must outlast the reboot.
     let live = found
         .into_iter()
-        .filter(|one| !matches!(one.state, ObservedState::Exited(_)));
-    let stops = live.map(|one| async move {
+        .filter(|observed| !matches!(observed.state, ObservedState::Exited(_)));
+    let stops = live.map(|observed| async move {
         let session = SessionRef {
-            session: one.session,
-            start_id: one.start_id,
-            token: highest.max(one.token),
+            session: observed.session,
+            start_id: observed.start_id,
+            token: highest.max(observed.token),
         };
         if let Err(error) = executor.stop_with_machine(&session).await {
             tracing::warn!(

@@ -1,8 +1,11 @@
 //! Saves and restores the homes of this agent (decision 0046).
 //!
-//! The agent follows its list of work, and has one worker for each home in it. A `worker` asks the cluster for a job whenever one is
-//! due or the interval is over. `jobs` runs that, `helper` connects the helper to the store, and `notes` remembers what each
-//! copy contains.
+//! [`SaveService`] polls the cluster for the list of homes that this agent works on, and keeps one task for each of them:
+//!
+//! 1. `worker` waits until a job is due or the save interval is over, and then for a slot in its [`Lane`].
+//! 2. `jobs` asks the cluster for the job, compares it with the copy of the home on this disk, runs it, and reports the result.
+//! 3. `helper` starts the helper process, which reads or writes the files, and passes its requests to the store.
+//! 4. `notes` records which save the copy contains, for the next job.
 //!
 //! Invariant: a job can be interrupted at any point. The cluster derives the next one from its own state, and a copy is marked
 //! as incomplete before a restore touches it.
@@ -31,13 +34,13 @@ use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
 use self::helper::Uploads;
-use self::jobs::Ran;
+use self::jobs::{JobOutcome, Priority};
 use self::notes::Notes;
 use crate::options::Options;
 
 /// Concurrent jobs of an agent in each lane, and of one user in it.
 const MAX_JOBS: usize = 4;
-const MAX_JOBS_EACH: usize = 2;
+const MAX_JOBS_PER_USER: usize = 2;
 /// Timeout of a request, including its retries on other nodes.
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 /// Delay before a due job that could not begin is requested again.
@@ -48,30 +51,40 @@ const LAST_SAVE_ATTEMPTS: usize = 3;
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Workers that save and restore the homes of one agent.
-pub(crate) struct Saves {
+pub(crate) struct SaveService {
     agent: AgentId,
     disk_reserve: Option<u64>,
     client: Client,
     runtime: Arc<dyn Runtime>,
     fence: Fence,
     /// Returns true while this process may act under a token.
-    is_permitted: Box<dyn Fn(FencingToken) -> bool + Send + Sync>,
+    holds_lease: Box<dyn Fn(FencingToken) -> bool + Send + Sync>,
     /// Token under which this process leads the agent, while it is connected.
     leading: watch::Sender<Option<FencingToken>>,
     /// Key of the last connection.
     key: Mutex<ConnectionKey>,
     notes: Notes,
     /// Lets restores that have lacked room run one at a time. Two that fit only alone would otherwise both fail again.
-    cramped: tokio::sync::Mutex<()>,
+    low_space_restore: tokio::sync::Mutex<()>,
     /// Cancelled once no more workers may start.
     closed: CancellationToken,
     workers: Mutex<BTreeMap<HomeId, Worker>>,
     slots: Mutex<BTreeMap<SlotKey, Weak<Semaphore>>>,
 }
 
-type Worker = (watch::Sender<HomeWork>, AbortOnDropHandle<()>);
-/// A lane, or the part of one user in it.
-type SlotKey = (Lane, Option<UserName>);
+/// Task that runs the jobs of one home.
+struct Worker {
+    /// Latest entry of the home in the list of work.
+    work: watch::Sender<HomeWork>,
+    task: AbortOnDropHandle<()>,
+}
+
+/// Identifies a limit on concurrent jobs.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum SlotKey {
+    AllUsers(Lane),
+    User(Lane, UserName),
+}
 
 /// Jobs wait only for others of their lane. So a stopped session does not wait for the first save of a large home.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,14 +94,14 @@ enum Lane {
     Export,
 }
 
-impl Saves {
+impl SaveService {
     /// Returns `None` if the runtime cannot save homes.
     pub(crate) fn new(
         options: &Options,
         client: &Client,
         runtime: Arc<dyn Runtime>,
         fence: Fence,
-        is_permitted: impl Fn(FencingToken) -> bool + Send + Sync + 'static,
+        holds_lease: impl Fn(FencingToken) -> bool + Send + Sync + 'static,
     ) -> Option<Arc<Self>> {
         runtime.home_access()?;
         Some(Arc::new(Self {
@@ -97,11 +110,11 @@ impl Saves {
             client: client.with_timeout(REQUEST_TIMEOUT),
             runtime,
             fence,
-            is_permitted: Box::new(is_permitted),
+            holds_lease: Box::new(holds_lease),
             leading: watch::Sender::new(None),
             key: Mutex::default(),
             notes: Notes::new(&options.data),
-            cramped: tokio::sync::Mutex::default(),
+            low_space_restore: tokio::sync::Mutex::default(),
             closed: CancellationToken::new(),
             workers: Mutex::default(),
             slots: Mutex::default(),
@@ -125,7 +138,7 @@ impl Saves {
         let follow = async {
             while leading.wait_for(Option::is_some).await.is_ok() {
                 tokio::select! {
-                    // The node that was asked may be gone.
+                    // The connection or the leadership has changed. Ask again, because the polled node may be gone.
                     _ = leading.changed() => {}
                     list = self.client.home_work(&self.agent, seen.take()) => match list {
                         Ok(list) => {
@@ -151,7 +164,7 @@ impl Saves {
     pub(crate) async fn save_all(&self) {
         self.closed.cancel();
         let workers = std::mem::take(&mut *self.workers.lock());
-        let saves = workers.into_values().map(|(work, task)| async move {
+        let saves = workers.into_values().map(|Worker { work, task }| async move {
             task.abort();
             drop(task.await);
             let mut work = work.borrow().clone();
@@ -161,7 +174,7 @@ impl Saves {
             let _slot = self.slot(Lane::Awaited, &work.user).await;
             let mut uploads = Uploads::default();
             for _ in 0..LAST_SAVE_ATTEMPTS {
-                if self.run_job(&work, true, &mut uploads).await == Ran::Done {
+                if self.run_job(&work, Priority::Normal, &mut uploads).await == JobOutcome::Done {
                     return;
                 }
                 sleep(RETRY_INTERVAL).await;
@@ -170,18 +183,19 @@ impl Saves {
         });
         tokio::select! {
             _ = futures::future::join_all(saves) => {}
-            () = self.lost_lead() => tracing::info!("not leading; making no last saves"),
+            () = self.wait_for_lost_lead() => tracing::info!("not leading; making no last saves"),
         }
     }
 
     /// Returns once this process has not led for longer than a reconnect takes.
-    async fn lost_lead(&self) {
+    async fn wait_for_lost_lead(&self) {
         let mut leading = self.leading.subscribe();
-        while leading.wait_for(Option::is_none).await.is_ok()
-            && timeout(RECONNECT_TIMEOUT, leading.wait_for(Option::is_some))
-                .await
-                .is_ok()
-        {}
+        while leading.wait_for(Option::is_none).await.is_ok() {
+            let leads_again = leading.wait_for(Option::is_some);
+            if timeout(RECONNECT_TIMEOUT, leads_again).await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Fails if the home of a start is only partly restored, was deleted outside of Regent, or is older than `origin`.
@@ -198,23 +212,24 @@ impl Saves {
             tracing::warn!(%session, %home, "the home on this disk is missing or outdated; restoring its last save");
             return Err(RuntimeError::HomeNotFound { session, home });
         }
-        let note = if spec.home.may_create {
-            None
-        } else {
-            self.notes.read(home).await?
-        };
-        match note {
-            Some(note) if note.is_partial || !self.homes().has_home(home).await? => {
-                Err(RuntimeError::HomeNotFound { session, home })
-            }
-            _ => Ok(()),
+
+        if spec.home.may_create {
+            return Ok(());
         }
+        // A home without a note is complete.
+        let Some(note) = self.notes.read(home).await? else {
+            return Ok(());
+        };
+        if note.is_partial || !self.homes().has_home(home).await? {
+            return Err(RuntimeError::HomeNotFound { session, home });
+        }
+        Ok(())
     }
 
     /// Ends the job of a home, and deletes the home.
     pub(crate) async fn remove_home(&self, home: HomeId, token: FencingToken) -> Result<(), RuntimeError> {
         let worker = self.workers.lock().remove(&home);
-        if let Some((_, task)) = worker {
+        if let Some(Worker { task, .. }) = worker {
             task.abort();
             drop(task.await);
         }
@@ -237,35 +252,38 @@ impl Saves {
             let worker = old.remove(&work.home_id).unwrap_or_else(|| {
                 let (sender, receiver) = watch::channel(work.clone());
                 let span = tracing::info_span!("home", home = %work.home_id);
-                (
-                    sender,
-                    AbortOnDropHandle::new(tokio::spawn(
-                        worker::run(self.clone(), receiver).instrument(span),
-                    )),
-                )
+                let task = tokio::spawn(worker::run(self.clone(), receiver).instrument(span));
+                Worker {
+                    work: sender,
+                    task: AbortOnDropHandle::new(task),
+                }
             });
             worker
-                .0
+                .work
                 .send_if_modified(|old| std::mem::replace(old, work.clone()) != work);
             workers.insert(work.home_id, worker);
         }
     }
 
-    /// Waits until a job of this user may run. It counts until the result is dropped.
+    /// Waits until a job of this user may run. The slot is taken until the result is dropped.
     async fn slot(&self, lane: Lane, user: &UserName) -> impl Send + use<> {
-        let semaphore = |key, permits| {
-            let mut slots = self.slots.lock();
-            slots.retain(|_, semaphore| semaphore.strong_count() > 0);
-            let semaphore = slots
-                .get(&key)
-                .and_then(Weak::upgrade)
-                .unwrap_or_else(|| Arc::new(Semaphore::new(permits)));
-            slots.insert(key, Arc::downgrade(&semaphore));
-            semaphore
-        };
-        let own = semaphore((lane, Some(user.clone())), MAX_JOBS_EACH)
-            .acquire_owned()
-            .await;
-        (own, semaphore((lane, None), MAX_JOBS).acquire_owned().await)
+        // The user's limit comes first, so that jobs above that limit take no slots from other users.
+        let of_user = self.semaphore(SlotKey::User(lane, user.clone()), MAX_JOBS_PER_USER);
+        let user_slot = of_user.acquire_owned().await;
+        let of_lane = self.semaphore(SlotKey::AllUsers(lane), MAX_JOBS);
+        let lane_slot = of_lane.acquire_owned().await;
+        (user_slot, lane_slot)
+    }
+
+    /// Returns the semaphore of a limit. A semaphore exists only while a job holds it or waits for it.
+    fn semaphore(&self, key: SlotKey, max_jobs: usize) -> Arc<Semaphore> {
+        let mut slots = self.slots.lock();
+        slots.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = slots
+            .get(&key)
+            .and_then(Weak::upgrade)
+            .unwrap_or_else(|| Arc::new(Semaphore::new(max_jobs)));
+        slots.insert(key, Arc::downgrade(&semaphore));
+        semaphore
     }
 }

@@ -31,44 +31,59 @@ const CHECK_TIMEOUT: Duration = Duration::from_mins(1);
 /// Result of a check: the sessions if it has listed them, or the reason why no session can start.
 pub(crate) type Checked = Result<Option<Vec<Observed>>, String>;
 
-/// Checks until `results` is closed. `doubt` requests a thorough check.
+/// Extent of a check. Each includes the previous one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Depth {
+    Cheap,
+    WithList,
+    Thorough,
+}
+
+/// Checks until `results` is closed. A notification of `requests` causes a thorough check.
 pub(crate) async fn run(
     runtime: Arc<dyn Runtime>,
     data: PathBuf,
-    doubt: Arc<Notify>,
+    requests: Arc<Notify>,
     results: mpsc::Sender<Checked>,
 ) {
     let mut listed_at = Instant::now();
     let mut is_healthy = true;
     loop {
         let pause = if is_healthy { CHECK_INTERVAL } else { MIN_PAUSE };
-        let thorough = timeout(pause, doubt.notified()).await.is_ok() || !is_healthy;
-        let lists = thorough || listed_at.elapsed() >= LIST_INTERVAL;
-        if lists {
+        let is_requested = timeout(pause, requests.notified()).await.is_ok();
+        let depth = if is_requested || !is_healthy {
+            Depth::Thorough
+        } else if listed_at.elapsed() >= LIST_INTERVAL {
+            Depth::WithList
+        } else {
+            Depth::Cheap
+        };
+        if depth != Depth::Cheap {
             listed_at = Instant::now();
         }
-        let attempt = || check(&*runtime, data.clone(), thorough, lists);
-        // One failure can be a race with a session that ends.
+
+        let attempt = || check(&*runtime, data.clone(), depth);
+        // Try twice: a single failure can be a race with a session that ends.
         let mut check = std::pin::pin!(attempt().or_else(|_| attempt()));
         let checked = if let Ok(checked) = timeout(CHECK_TIMEOUT, &mut check).await {
             checked
         } else {
             let hangs = Err("its disk or its engine does not answer".to_owned());
             let _ = results.send(hangs).await;
-            // Another check would block another thread.
+            // Keep waiting for the check that hangs: a new check would block another thread.
             check.await
         };
         is_healthy = checked.is_ok();
         if results.send(checked).await.is_err() {
             return;
         }
-        if thorough {
+        if depth == Depth::Thorough {
             sleep(MIN_PAUSE).await;
         }
     }
 }
 
-async fn check(runtime: &dyn Runtime, data: PathBuf, thorough: bool, lists: bool) -> Checked {
+async fn check(runtime: &dyn Runtime, data: PathBuf, depth: Depth) -> Checked {
     let deadlines = runtime.deadlines().cloned();
     let has_space = run_blocking(move || {
         let exclusive = deadlines.map_or(Ok(()), |deadlines| {
@@ -84,11 +99,11 @@ async fn check(runtime: &dyn Runtime, data: PathBuf, thorough: bool, lists: bool
     });
     if has_space.await? {
         runtime
-            .check(thorough)
+            .check(depth == Depth::Thorough)
             .await
             .map_err(|error| error_chain(&error))?;
     }
-    if !lists {
+    if depth == Depth::Cheap {
         return Ok(None);
     }
     runtime

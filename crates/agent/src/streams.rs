@@ -30,7 +30,7 @@ use crate::connection::NodeAddress;
 use crate::disk::Disk;
 use crate::error_chain::error_chain;
 use crate::logs::SessionLogs;
-use crate::saves::Saves;
+use crate::saves::SaveService;
 use regent_runtime::exec::{self, LogStream, StartedProgram};
 use regent_runtime::{Runtime, RuntimeError, RuntimeKind};
 
@@ -50,7 +50,7 @@ pub(crate) struct SessionStreams {
     runtime: Arc<dyn Runtime>,
     logs: SessionLogs,
     disk: Arc<Disk>,
-    saves: Option<Arc<Saves>>,
+    saves: Option<Arc<SaveService>>,
     slots: Arc<Mutex<Slots>>,
     /// URLs of nodes that could not be reached, with the time until which others relay for them.
     unreachable: Arc<Mutex<BTreeMap<String, Instant>>>,
@@ -61,7 +61,7 @@ impl SessionStreams {
         runtime: Arc<dyn Runtime>,
         logs: SessionLogs,
         disk: Arc<Disk>,
-        saves: Option<Arc<Saves>>,
+        saves: Option<Arc<SaveService>>,
     ) -> Self {
         Self {
             runtime,
@@ -136,26 +136,34 @@ impl Slots {
 }
 
 /// Counts one stream until it is dropped.
-struct Slot(Arc<Mutex<Slots>>, SessionName);
+struct Slot {
+    slots: Arc<Mutex<Slots>>,
+    session: SessionName,
+}
 
 impl Slot {
     fn take(slots: &Arc<Mutex<Slots>>, session: &SessionName) -> Option<Self> {
         let Slots { free, taken } = &mut *slots.lock();
-        // Leaves an eighth of what the session has taken.
-        (taken.get(session).copied().unwrap_or(0) / 8 < *free).then(|| {
-            *free -= 1;
-            *taken.entry(session.clone()).or_default() += 1;
-            Self(Arc::clone(slots), session.clone())
+        // For every eight streams that a session has, it must leave one slot free for other sessions.
+        let reserved = taken.get(session).copied().unwrap_or(0) / 8;
+        if *free <= reserved {
+            return None;
+        }
+        *free -= 1;
+        *taken.entry(session.clone()).or_default() += 1;
+        Some(Self {
+            slots: Arc::clone(slots),
+            session: session.clone(),
         })
     }
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let Slots { free, taken } = &mut *self.0.lock();
+        let Slots { free, taken } = &mut *self.slots.lock();
         *free += 1;
-        if let Some(count) = taken.remove(&self.1).filter(|count| *count > 1) {
-            taken.insert(self.1.clone(), count - 1);
+        if let Some(count) = taken.remove(&self.session).filter(|count| *count > 1) {
+            taken.insert(self.session.clone(), count - 1);
         }
     }
 }
@@ -167,14 +175,14 @@ enum OpenTarget {
     /// A program with its timeout.
     Program(StartedProgram, Option<Duration>),
     Usage(SessionUsage),
-    Export(Arc<Saves>, Box<HomeJob>),
+    Export(Arc<SaveService>, Box<HomeJob>),
 }
 
 async fn open_target(
     runtime: &dyn Runtime,
     logs: &SessionLogs,
     disk: &Disk,
-    saves: Option<Arc<Saves>>,
+    saves: Option<Arc<SaveService>>,
     request: &StreamOpenFrame,
 ) -> Result<OpenTarget, RuntimeError> {
     let session = &request.session_id;

@@ -1,4 +1,4 @@
-//! Effects of the session state machine, which the main loop carries out in order.
+//! Effects of the controller, which the main loop carries out in order.
 
 use regent_types::ClusterId;
 use regent_types::FencingToken;

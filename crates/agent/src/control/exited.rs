@@ -7,7 +7,9 @@
 use std::collections::BTreeMap;
 
 use regent_types::SessionName;
+use regent_types::frame::SessionReport;
 
+use super::report;
 use crate::clock::Millis;
 use regent_runtime::{Exit, StartId};
 
@@ -91,11 +93,8 @@ impl ExitedSessions {
         self.sessions.remove(session);
     }
 
-    /// Returns all unreported exits with the last output of each session, and marks them as reported.
-    pub(crate) fn take_unreported(
-        &mut self,
-        now: Millis,
-    ) -> Vec<(SessionName, StartId, Exit, Option<String>)> {
+    /// Returns the reports of all unreported exits, and marks them as reported.
+    pub(crate) fn take_unreported(&mut self, now: Millis) -> Vec<SessionReport> {
         let unreported = self
             .sessions
             .iter_mut()
@@ -103,7 +102,7 @@ impl ExitedSessions {
         unreported
             .map(|(session, exited)| {
                 exited.reported_at = Some(now);
-                (
+                report::exit(
                     session.clone(),
                     exited.start_id,
                     exited.exit,

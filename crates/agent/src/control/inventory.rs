@@ -18,16 +18,30 @@ use crate::execute::condition::first_condition;
 use crate::logs::LAST_OUTPUT;
 use regent_runtime::{Exit, Observed, ObservedState, Scheduling, StartId};
 
+/// A running or hibernated session.
+#[derive(Debug)]
+struct LiveSession {
+    start_id: StartId,
+    home: HomeId,
+}
+
+/// Reason why the agent halts a start.
+#[derive(Debug)]
+pub(crate) struct HaltCause {
+    pub(crate) start_id: StartId,
+    pub(crate) exit: Exit,
+    pub(crate) details: String,
+}
+
 /// Sessions of this agent.
 #[derive(Debug, Default)]
 pub(crate) struct SessionInventory {
-    /// Starts and homes of running and hibernated sessions.
-    live: BTreeMap<SessionName, (StartId, HomeId)>,
+    live: BTreeMap<SessionName, LiveSession>,
     /// Exited sessions whose folders or containers still exist.
     pub(crate) exited: ExitedSessions,
     /// Sessions that the agent halts, with the cause and its details. The runtime knows only how their programs reacted to the
     /// signal.
-    pub(crate) halted: BTreeMap<SessionName, (StartId, Exit, String)>,
+    pub(crate) halted: BTreeMap<SessionName, HaltCause>,
     /// Starts that the last list showed as live although they are not in `live`.
     pub(crate) unexpected: BTreeSet<StartId>,
     /// Last known condition of live starts, or `None` for those that are ready. The control plane may have lost that report.
@@ -44,22 +58,24 @@ impl SessionInventory {
 
     /// Returns whether this start of a session is running or hibernated.
     pub(crate) fn is_live(&self, session: &SessionName, start_id: StartId) -> bool {
-        self.live.get(session).is_some_and(|(live, _)| *live == start_id)
+        self.live
+            .get(session)
+            .is_some_and(|live| live.start_id == start_id)
     }
 
     /// Records the scheduling of a live session. Returns true if it has changed, which also ends the session's readiness.
-    pub(crate) fn record_scheduling(&mut self, one: &Observed) -> bool {
-        let should_run = matches!(one.state, ObservedState::Starting | ObservedState::Running);
-        if !should_run || !self.is_live(&one.session, one.start_id) {
+    pub(crate) fn record_scheduling(&mut self, observed: &Observed) -> bool {
+        let should_run = matches!(observed.state, ObservedState::Starting | ObservedState::Running);
+        if !should_run || !self.is_live(&observed.session, observed.start_id) {
             return false;
         }
         let previous = self
             .scheduling
-            .insert(one.session.clone(), one.scheduling.clone());
-        if previous.unwrap_or_default() == one.scheduling {
+            .insert(observed.session.clone(), observed.scheduling.clone());
+        if previous.unwrap_or_default() == observed.scheduling {
             return false;
         }
-        self.waits_for.remove(&one.start_id);
+        self.waits_for.remove(&observed.start_id);
         true
     }
 
@@ -68,12 +84,13 @@ impl SessionInventory {
         &mut self,
         found: impl Iterator<Item = &'a Observed>,
     ) -> Vec<&'a Observed> {
-        let unexpected = found.filter(|one| {
-            !matches!(one.state, ObservedState::Exited(_)) && !self.is_live(&one.session, one.start_id)
+        let unexpected = found.filter(|observed| {
+            !matches!(observed.state, ObservedState::Exited(_))
+                && !self.is_live(&observed.session, observed.start_id)
         });
         let (confirmed, new): (_, Vec<_>) =
-            unexpected.partition(|one| self.unexpected.contains(&one.start_id));
-        self.unexpected = new.iter().map(|one| one.start_id).collect();
+            unexpected.partition(|observed| self.unexpected.contains(&observed.start_id));
+        self.unexpected = new.iter().map(|observed| observed.start_id).collect();
         confirmed
     }
 
@@ -87,8 +104,8 @@ impl SessionInventory {
         let is_ended = |name: &SessionName, start_id: StartId| {
             (target.as_ref()).is_some_and(|target| target.session_id == *name && target.start_id >= start_id)
         };
-        let mut users = self.live.iter().filter(|(_, (_, used))| *used == home);
-        users.any(|(name, (start_id, _))| !is_ended(name, *start_id))
+        let mut users = self.live.iter().filter(|(_, live)| live.home == home);
+        users.any(|(name, live)| !is_ended(name, live.start_id))
     }
 
     /// Replaces the inventory with `found`, a list of all sessions that may be older than the recorded exits.
@@ -101,48 +118,68 @@ impl SessionInventory {
     ) -> Vec<SessionReport> {
         self.live.clear();
         let mut sessions = Vec::with_capacity(found.len());
-        for one in found {
-            if let ObservedState::Exited(exit) = one.state {
-                let last_output = one.metadata.get(LAST_OUTPUT).cloned();
-                self.record_exit(&one.session, one.start_id, (exit, last_output), track_exit);
-                self.exited.mark_reported(&one.session, now);
+        for observed in found {
+            if let ObservedState::Exited(exit) = observed.state {
+                let last_output = observed.metadata.get(LAST_OUTPUT).cloned();
+                self.record_exit(
+                    &observed.session,
+                    observed.start_id,
+                    exit,
+                    last_output,
+                    track_exit,
+                );
+                self.exited.mark_reported(&observed.session, now);
                 // The session was killed together with its runtime, for example by a reboot. Omitting it from
                 // `hello` makes the control plane start it again.
                 if exit == Exit::Unknown {
                     continue;
                 }
-            } else if !self.exited.has_exited(&one.session, one.start_id) {
-                self.live
-                    .insert(one.session.clone(), (one.start_id, one.notes.home));
-                self.exited.forget(&one.session);
+            } else if !self.exited.has_exited(&observed.session, observed.start_id) {
+                self.live.insert(
+                    observed.session.clone(),
+                    LiveSession {
+                        start_id: observed.start_id,
+                        home: observed.notes.home,
+                    },
+                );
+                self.exited.forget(&observed.session);
             }
-            let mut session = report::session(one);
-            if let Some(first) = first_condition(one) {
+
+            let mut session = report::session(observed);
+            if let Some(first) = first_condition(observed) {
                 session.waits_for = self
                     .waits_for
-                    .get(&one.start_id)
+                    .get(&observed.start_id)
                     .cloned()
                     .unwrap_or_else(|| Some(first.to_owned()));
             }
-            session.ready = one.state == ObservedState::Running && session.waits_for.is_none();
-            session.last_output = self.exited.last_output(&one.session).cloned();
+            session.ready = observed.state == ObservedState::Running && session.waits_for.is_none();
+            session.last_output = self.exited.last_output(&observed.session).cloned();
             sessions.push(self.with_cause(session));
         }
-        let live: BTreeSet<_> = self.live.values().map(|(start_id, _)| start_id).collect();
+
+        let live: BTreeSet<_> = self.live.values().map(|live| live.start_id).collect();
         self.waits_for.retain(|start_id, _| live.contains(start_id));
-        // `hello` has just reported these interruptions, so their end must be reported too. Other changes stay unrecorded until the
-        // next list, which also restarts the checks of their sessions.
+        // `hello` has just reported these interruptions, so their end must be reported too. Other changes stay unrecorded
+        // until the next list, which also restarts the checks of their sessions.
         self.scheduling
             .retain(|session, _| self.live.contains_key(session));
-        for one in found.iter().filter(|one| one.state == ObservedState::Starting) {
-            self.record_scheduling(one);
+        for observed in found
+            .iter()
+            .filter(|observed| observed.state == ObservedState::Starting)
+        {
+            self.record_scheduling(observed);
         }
         sessions
     }
 
     /// Replaces the exit in a report if the agent has halted the session.
     pub(crate) fn with_cause(&self, mut report: SessionReport) -> SessionReport {
-        if let Some((start_id, exit, details)) = self.halted.get(&report.session_id)
+        if let Some(HaltCause {
+            start_id,
+            exit,
+            details,
+        }) = self.halted.get(&report.session_id)
             && report.start_id == Some(*start_id)
             && report.exit.is_some()
         {
@@ -158,11 +195,16 @@ impl SessionInventory {
         &mut self,
         session: &SessionName,
         start_id: StartId,
-        (exit, last_output): (Exit, Option<String>),
+        exit: Exit,
+        last_output: Option<String>,
         track_exit: bool,
     ) {
         // A restart has replaced this start.
-        if self.live.get(session).is_some_and(|&(live, _)| live > start_id) {
+        if self
+            .live
+            .get(session)
+            .is_some_and(|live| live.start_id > start_id)
+        {
             return;
         }
         self.live.remove(session);
@@ -183,13 +225,17 @@ impl SessionInventory {
         else {
             return;
         };
-        if let Some((live, _)) = self.live.get(&session).filter(|(live, _)| *live <= start_id) {
-            self.waits_for.remove(live);
+        if let Some(live) = self.live.get(&session).filter(|live| live.start_id <= start_id) {
+            self.waits_for.remove(&live.start_id);
             self.scheduling.remove(&session);
         }
         match ActionKind::from_name(&command.action) {
             // A later session has the name.
-            Some(ActionKind::Stop) if self.live.get(&session).is_some_and(|(live, _)| *live > start_id) => {}
+            Some(ActionKind::Stop)
+                if self
+                    .live
+                    .get(&session)
+                    .is_some_and(|live| live.start_id > start_id) => {}
             Some(ActionKind::Stop) => {
                 self.halted.remove(&session);
                 self.live.remove(&session);
@@ -202,8 +248,14 @@ impl SessionInventory {
                 self.halted.remove(&session);
                 self.exited.forget(&session);
                 self.waits_for.insert(start_id, waits_for.map(str::to_owned));
-                let home = home_of(command).or(self.live.get(&session).map(|(_, home)| *home));
-                self.live.insert(session, (start_id, home.unwrap_or_default()));
+                let home = home_of(command).or(self.live.get(&session).map(|live| live.home));
+                self.live.insert(
+                    session,
+                    LiveSession {
+                        start_id,
+                        home: home.unwrap_or_default(),
+                    },
+                );
             }
             Some(ActionKind::Start | ActionKind::Wake | ActionKind::Hibernate | ActionKind::RemoveHome)
             | None => {}

@@ -52,7 +52,7 @@ pub struct Candidacy {
     pub release_on_disconnect: Option<ReleaseOnDisconnect>,
 }
 
-/// Action that the session must carry out.
+/// Action that the controller must carry out.
 #[derive(Debug, PartialEq)]
 #[expect(
     clippy::large_enum_variant,
@@ -184,7 +184,7 @@ impl Leadership {
 
     /// Returns the token under which the replica may act, and until when. A lost connection does not change
     /// it.
-    pub(crate) fn permit(&self) -> Option<(FencingToken, Millis)> {
+    pub(crate) fn lease_validity(&self) -> Option<(FencingToken, Millis)> {
         let held = self.held.as_ref();
         held.filter(|held| held.stage >= Stage::TakenOver)
             .map(|held| (held.token, held.guard.valid_until()))
@@ -366,7 +366,7 @@ impl Leadership {
         }
     }
 
-    /// Completes the takeover under this token. Returns whether the session must send `hello` with it, or
+    /// Completes the takeover under this token. Returns whether the controller must send `hello` with it, or
     /// `false` if the takeover is outdated.
     pub(crate) fn taken_over(&mut self, token: FencingToken) -> bool {
         match &mut self.held {
@@ -430,7 +430,11 @@ impl Leadership {
         let keepalive = held
             .filter(|held| held.stage > Stage::Resuming && self.link != LinkState::Down)
             .map(|held| held.guard.next_keepalive());
-        let campaign = self.campaign_due_at().filter(|_| self.may_campaign());
+        let campaign = if self.may_campaign() {
+            self.campaign_due_at()
+        } else {
+            None
+        };
         [lapse, keepalive, campaign].into_iter().flatten().min()
     }
 

@@ -1,6 +1,6 @@
 //! Converts outcomes, exits and session lists to frames for the control plane.
 //!
-//! The session decides whether and when to send them.
+//! The controller decides whether and when to send them.
 
 use regent_types::SessionName;
 use regent_types::frame::{AgentFrame, Complete, FailedFrame, Progress, SessionReport};
@@ -57,22 +57,22 @@ pub(crate) fn exit(
 }
 
 /// Returns the frame that reports a change of a running session.
-pub(crate) fn changed(one: Observed, reason: String) -> AgentFrame {
-    let report = session(&one);
-    let metadata = action::result_of(&one)["metadata"].take();
+pub(crate) fn changed(observed: Observed, reason: String) -> AgentFrame {
+    let report = session(&observed);
+    let metadata = action::result_of(&observed)["metadata"].take();
     AgentFrame::Status(SessionReport {
         reason,
         metadata,
-        session_id: one.session,
+        session_id: observed.session,
         ..report
     })
 }
 
 /// Returns the frame that reports a session which its backend has interrupted, or runs again.
-pub(crate) fn rescheduled(one: &Observed) -> AgentFrame {
-    let mut report = session(one);
-    report.metadata = action::result_of(one)["metadata"].take();
-    if let Some(condition) = first_condition(one) {
+pub(crate) fn rescheduled(observed: &Observed) -> AgentFrame {
+    let mut report = session(observed);
+    report.metadata = action::result_of(observed)["metadata"].take();
+    if let Some(condition) = first_condition(observed) {
         report.waits_for = Some(condition.to_owned());
     }
     report.ready = report.waits_for.is_none();
@@ -98,14 +98,14 @@ pub(crate) fn progress(key: RunKey, message: String, percent: Option<u32>) -> Ag
 }
 
 /// Returns the entry of a session in `hello`.
-pub(crate) fn session(one: &Observed) -> SessionReport {
+pub(crate) fn session(observed: &Observed) -> SessionReport {
     SessionReport {
-        home_id: Some(one.notes.home),
-        token: Some(one.token),
-        url: one.url.clone(),
-        waits_for: one.scheduling.waits_for.clone(),
-        replacements: one.scheduling.replacements.clone(),
-        ..in_state(one.session.clone(), one.start_id, one.state)
+        home_id: Some(observed.notes.home),
+        token: Some(observed.token),
+        url: observed.url.clone(),
+        waits_for: observed.scheduling.waits_for.clone(),
+        replacements: observed.scheduling.replacements.clone(),
+        ..in_state(observed.session.clone(), observed.start_id, observed.state)
     }
 }
 

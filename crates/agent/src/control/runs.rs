@@ -29,12 +29,27 @@ pub fn key_of(command: &CommandFrame) -> RunKey {
     }
 }
 
-/// Action of a command, and its user if the payload names one.
-type Lane = (String, Option<String>);
+/// Group of commands of which one may run even if all slots are taken.
+#[derive(Debug, PartialEq, Eq)]
+struct Lane {
+    action: String,
+    /// `None` if the payload names no user.
+    user: Option<String>,
+}
 
 fn lane_of(command: &CommandFrame) -> Lane {
     let user = command.payload.get("user").and_then(|user| user.as_str());
-    (command.action.clone(), user.map(str::to_owned))
+    Lane {
+        action: command.action.clone(),
+        user: user.map(str::to_owned),
+    }
+}
+
+#[derive(Debug)]
+struct RunningCommand {
+    scope: CommandScope,
+    lane: Lane,
+    home: Option<HomeId>,
 }
 
 #[derive(Debug)]
@@ -68,8 +83,7 @@ pub(crate) struct RunTable {
     /// Finished runs, in the order in which they are forgotten.
     finished: VecDeque<RunKey>,
     queue: VecDeque<CommandFrame>,
-    /// Scopes, lanes and homes of running commands.
-    running: BTreeMap<RunKey, (CommandScope, Lane, Option<HomeId>)>,
+    running: BTreeMap<RunKey, RunningCommand>,
     /// Finished runs with a deferred report. Bounded by the number of running commands, because no command
     /// starts while reports are deferred.
     unreported: BTreeSet<RunKey>,
@@ -94,7 +108,7 @@ impl RunTable {
     /// Returns the run that is executing for a session.
     pub(crate) fn running_for(&self, session: &SessionName) -> Option<RunKey> {
         let about = |scope: &CommandScope| matches!(scope, CommandScope::Session(name) if name == session);
-        let found = self.running.iter().find(|(_, (scope, ..))| about(scope));
+        let found = self.running.iter().find(|(_, run)| about(&run.scope));
         found.map(|(key, _)| key.clone())
     }
 
@@ -149,22 +163,16 @@ impl RunTable {
             return None;
         }
         let has_slot = self.running.len() < self.parallel;
-        let mut busy: BTreeSet<CommandScope> =
-            self.running.values().map(|(scope, ..)| scope.clone()).collect();
+        let mut busy: BTreeSet<CommandScope> = self.running.values().map(|run| run.scope.clone()).collect();
         busy.extend(self.halting.iter().cloned().map(CommandScope::Session));
         let at = self.queue.iter().position(|command| {
-            let is_alone = || {
-                self.running
-                    .values()
-                    .all(|(_, lane, _)| *lane != lane_of(command))
+            let is_lane_free = || self.running.values().all(|run| run.lane != lane_of(command));
+            let is_home_free = || {
+                home_of(command).is_none_or(|home| self.running.values().all(|run| run.home != Some(home)))
             };
-            let has_home =
-                || home_of(command).is_none_or(|home| self.running.values().all(|run| run.2 != Some(home)));
-            // Also keeps later commands of this scope waiting.
-            busy.insert(CommandScope::of(command))
-                && (has_slot || is_alone())
-                && has_home()
-                && !is_blocked(command)
+            // Mark the scope as busy even if this command must wait, so that later commands of the scope do not overtake it.
+            let is_scope_free = busy.insert(CommandScope::of(command));
+            is_scope_free && (has_slot || is_lane_free()) && is_home_free() && !is_blocked(command)
         })?;
         let command = self.queue.remove(at).expect("the position is within the queue");
         let key = key_of(&command);
@@ -175,7 +183,11 @@ impl RunTable {
         self.states.insert(key.clone(), state);
         self.running.insert(
             key,
-            (CommandScope::of(&command), lane_of(&command), home_of(&command)),
+            RunningCommand {
+                scope: CommandScope::of(&command),
+                lane: lane_of(&command),
+                home: home_of(&command),
+            },
         );
         Some(command)
     }

@@ -14,9 +14,13 @@ pub(crate) const CHECK: &str = "its health check";
 
 /// Returns the first condition of a session that has just started, or `None` if it has none.
 pub(crate) fn first_condition(started: &Observed) -> Option<&'static str> {
-    let check = started.notes.health_check.as_ref().map(|_| CHECK);
-    let condition = started.notes.has_port.then_some(PORT).or(check);
-    condition.filter(|_| started.state == ObservedState::Running)
+    if started.state != ObservedState::Running {
+        return None;
+    }
+    if started.notes.has_port {
+        return Some(PORT);
+    }
+    started.notes.health_check.is_some().then_some(CHECK)
 }
 
 /// Returns true if a session that has just started waits only for its port, and that is open.

@@ -37,23 +37,25 @@ impl Executor {
         };
         lease.confirm(host_token).await.map_err(failed)?;
         // The replica may have lost its own lease during the wait.
-        self.permit
+        self.lease_check
             .check(spec.token)
             .map_err(|error| failed(error.to_string()))?;
+
         let mut earlier = spec.session_ref();
         earlier.start_id.revision.0 = earlier.start_id.revision.0.saturating_sub(1);
         if spec.generation > 1 {
-            // Gives the program its grace period. A repeated start finds itself.
+            // Gives the program its grace period. `StaleStart` is expected if this start is repeated and already runs.
             match self.runtime.halt(&earlier, FULL_GRACE).await {
                 Err(RuntimeError::StaleStart { .. }) => {}
                 halted => halted?,
             }
         }
         self.revoke_permits(&earlier).await?;
-        let this = self.clone();
+
+        let executor = self.clone();
         let permits = deadlines.permits();
         let start = spec.session_ref();
-        let confirm = move || this.admit(start.token).map_err(io::Error::other);
+        let confirm = move || executor.admit(start.token).map_err(io::Error::other);
         let grant = move || permits.grant(&start.session, start.start_id, start.token, confirm);
         let granted = run_blocking(grant).await;
         granted.map_err(|error| failed(format!("cannot grant its permit: {}", error_chain(&error))))

@@ -17,18 +17,22 @@ use regent_runtime::{Observed, ObservedState};
 /// completed.
 pub fn resolve(intent: &Intent, found: &[Observed]) -> Option<Outcome> {
     let session: &SessionName = intent.session.as_ref()?;
-    let here = found.iter().find(|one| one.session == *session);
-    let same = here.filter(|one| one.start_id == intent.start_id);
-    let done = |one: &Observed| Outcome::Completed {
-        result: result_of(one),
+    let here = found.iter().find(|observed| observed.session == *session);
+    let same = here.filter(|observed| observed.start_id == intent.start_id);
+    let done = |observed: &Observed| Outcome::Completed {
+        result: result_of(observed),
     };
     match ActionKind::from_name(&intent.action) {
         // The start succeeded, even if the program has exited since.
-        Some(ActionKind::Start) => same.filter(|one| one.state != ObservedState::Starting).map(done),
-        Some(ActionKind::Hibernate) => same
-            .filter(|one| one.state == ObservedState::Hibernated)
+        Some(ActionKind::Start) => same
+            .filter(|observed| observed.state != ObservedState::Starting)
             .map(done),
-        Some(ActionKind::Wake) => same.filter(|one| one.state == ObservedState::Running).map(done),
+        Some(ActionKind::Hibernate) => same
+            .filter(|observed| observed.state == ObservedState::Hibernated)
+            .map(done),
+        Some(ActionKind::Wake) => same
+            .filter(|observed| observed.state == ObservedState::Running)
+            .map(done),
         Some(ActionKind::Stop | ActionKind::RemoveHome) | None => None,
     }
 }

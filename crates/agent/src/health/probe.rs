@@ -75,7 +75,7 @@ impl Probe {
         let expected = (&self.session, self.start_id, ObservedState::Running);
         found
             .iter()
-            .any(|one| (&one.session, one.start_id, one.state) == expected)
+            .any(|observed| (&observed.session, observed.start_id, observed.state) == expected)
     }
 
     pub(super) async fn connect(&self, port: Option<u16>) -> Result<BoxedDuplex, ProbeError> {

@@ -15,7 +15,7 @@ use regent_types::{FencingToken, RepositoryId, Revision, SaveId, StartId};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
 
-use super::Saves;
+use super::SaveService;
 use crate::error_chain::error_chain;
 
 /// Time without a message after which a helper has failed. It reports each second, except while it syncs a disk.
@@ -51,13 +51,18 @@ impl<E: std::error::Error + 'static> From<E> for Failure {
 #[derive(Default)]
 pub(super) struct Uploads {
     repository: Option<RepositoryId>,
-    /// Names, hashes, and sizes in bytes.
-    packs: Vec<(FileName, FileHash, u32)>,
+    packs: Vec<Pack>,
+}
+
+struct Pack {
+    name: FileName,
+    hash: FileHash,
+    bytes: u32,
 }
 
 /// The agent's side of a helper.
 pub(super) struct Helper<'a> {
-    saves: &'a Saves,
+    saves: &'a SaveService,
     job: &'a HomeJob,
     /// Token under which the job runs. An export changes nothing, and needs none.
     pub(super) token: Option<FencingToken>,
@@ -72,7 +77,7 @@ pub(super) struct Helper<'a> {
     pub(super) origin: Revision,
     pub(super) uploads: Uploads,
     stored_bytes: u64,
-    /// Part of `stored_bytes` that the log has.
+    /// Part of `stored_bytes` that was reported to the cluster.
     reported_bytes: u64,
     /// Files that the job has added, and the configuration.
     files: FileList,
@@ -81,7 +86,7 @@ pub(super) struct Helper<'a> {
 }
 
 impl<'a> Helper<'a> {
-    pub(super) fn new(saves: &'a Saves, job: &'a HomeJob) -> Self {
+    pub(super) fn new(saves: &'a SaveService, job: &'a HomeJob) -> Self {
         Self {
             saves,
             job,
@@ -105,7 +110,7 @@ impl<'a> Helper<'a> {
         if earlier.repository == self.uploads.repository {
             self.uploads = earlier;
         }
-        for (name, hash, _) in &self.uploads.packs {
+        for Pack { name, hash, .. } in &self.uploads.packs {
             self.files.0.insert(name.clone(), hash.clone());
         }
     }
@@ -114,7 +119,6 @@ impl<'a> Helper<'a> {
     pub(super) async fn run(&mut self, task: Task, base: Option<Mark>) -> Result<Outcome, Failure> {
         let saves = self.saves;
         let job = self.job;
-        let is_background = self.is_background;
         let mut thaw = None::<Thaw>;
         let access = match task {
             Task::Save { .. } | Task::Compare => Access::Read,
@@ -125,15 +129,17 @@ impl<'a> Helper<'a> {
             home: job.home.clone(),
             user_id: job.user_id,
             access,
-            is_background,
+            is_background: self.is_background,
         };
         let mut pipe = saves.homes().start_helper(spec).await?;
+
+        // The first message is the job. Each later message is the reply to a request of the helper.
         let mut message = Vec::new();
         protocol::write(&mut message, &self.describe(task, base), &[])?;
         let mut progress = 0;
         let mut reported_at = Instant::now();
         loop {
-            self.check_permit()?;
+            self.check_lease()?;
             let exchange = async {
                 pipe.write_all(&std::mem::take(&mut message)).await?;
                 pipe.flush().await?;
@@ -148,16 +154,13 @@ impl<'a> Helper<'a> {
                 }
                 Err(_) => return Err(Failure::new("the helper makes no progress")),
             };
+
             let mut content = Vec::new();
             let is_granted = match (request, &job.repository) {
                 (Request::Done(outcome), _) => return outcome.map_err(Failure::new),
                 (Request::Damaged(error), _) => return Err(Failure { error, damaged: true }),
                 (Request::NoRoom(error), _) => {
-                    // An incomplete copy would keep the room from other homes. That of a revert also has excluded files.
-                    if let (Duty::Restore { overwrite: false, .. }, Some(token)) = (&job.duty, self.token) {
-                        self.check_permit()?;
-                        saves.runtime.remove_home(job.home.home_id, token).await?;
-                    }
+                    self.remove_partial_copy().await?;
                     return Err(Failure::new(error));
                 }
                 (Request::Get { name, range }, Some(key)) => {
@@ -176,47 +179,70 @@ impl<'a> Helper<'a> {
                 }
                 (Request::Get { .. } | Request::Put(_), _) => false,
                 (Request::Output, _) => {
-                    if let Some(output) = &mut self.output {
-                        if !std::mem::replace(&mut self.has_output, true) {
-                            output.write_u8(EXPORT_FOLLOWS).await?;
-                        }
-                        let written = timeout(SILENCE_TIMEOUT, output.write_all(&body)).await;
-                        written.map_err(|_| Failure::new("the client does not read the export"))??;
-                    }
+                    self.write_output(&body).await?;
                     true
                 }
                 (Request::Freeze, _) => {
+                    // Taking the id limits the helper to one freeze.
                     if let Some(start) = self.start_id.take() {
                         thaw = saves.homes().freeze(&job.home.session_id, start).await;
                     }
                     thaw.is_some()
                 }
-                (Request::Thaw, _) => futures::future::OptionFuture::from(thaw.take()).await == Some(true),
+                (Request::Thaw, _) => match thaw.take() {
+                    Some(thaw) => thaw.await,
+                    None => false,
+                },
                 (Request::Progress(bytes), _) => {
                     progress = bytes;
-                    if job.urgent
-                        && self.token.is_some()
-                        && thaw.is_none()
-                        && reported_at.elapsed() >= PROGRESS_INTERVAL
-                    {
-                        // The job does not depend on it.
+                    let reports_progress = job.urgent && self.token.is_some();
+                    let is_frozen = thaw.is_some();
+                    if reports_progress && !is_frozen && reported_at.elapsed() >= PROGRESS_INTERVAL {
+                        // The job continues even if this report fails.
                         drop(timeout(PROGRESS_INTERVAL, self.report(JobResult::Progress(bytes))).await);
                         reported_at = Instant::now();
                     }
                     true
                 }
             };
-            protocol::write(
-                &mut message,
-                if is_granted { &Reply::Yes } else { &Reply::No },
-                &content,
-            )?;
+            let reply = if is_granted { Reply::Yes } else { Reply::No };
+            protocol::write(&mut message, &reply, &content)?;
         }
+    }
+
+    /// Deletes the copy of a restore that has run out of space, so that other homes can use the space. Keeps the copy of a
+    /// revert, because it also has the files that saves exclude.
+    async fn remove_partial_copy(&mut self) -> Result<(), Failure> {
+        if matches!(self.job.duty, Duty::Restore { overwrite: false, .. })
+            && let Some(token) = self.token
+        {
+            self.check_lease()?;
+            self.saves
+                .runtime
+                .remove_home(self.job.home.home_id, token)
+                .await?;
+        }
+        Ok(())
+    }
+
+    /// Passes a piece of an export to the client, if there is a client.
+    async fn write_output(&mut self, piece: &[u8]) -> Result<(), Failure> {
+        let Some(output) = &mut self.output else {
+            return Ok(());
+        };
+        if !self.has_output {
+            self.has_output = true;
+            output.write_u8(EXPORT_FOLLOWS).await?;
+        }
+        let written = timeout(SILENCE_TIMEOUT, output.write_all(piece)).await;
+        written.map_err(|_| Failure::new("the client does not read the export"))??;
+        Ok(())
     }
 
     /// Returns the job as the helper gets it.
     fn describe(&self, task: Task, base: Option<Mark>) -> Job {
         let job = self.job;
+        let is_revert = matches!(job.duty, Duty::Restore { overwrite: true, .. });
         Job {
             task,
             password: job
@@ -229,7 +255,7 @@ impl<'a> Helper<'a> {
                 .uploads
                 .packs
                 .iter()
-                .map(|(_, hash, size)| (hash.clone(), *size))
+                .map(|pack| (pack.hash.clone(), pack.bytes))
                 .collect(),
             exclude: job.exclude.clone(),
             max_bytes: job.max_bytes,
@@ -239,9 +265,11 @@ impl<'a> Helper<'a> {
                 String::new()
             },
             // A revert can use the reserve, as a start in the same home can.
-            disk_reserve: matches!(job.duty, Duty::Restore { overwrite: true, .. })
-                .then_some(0)
-                .or(self.saves.disk_reserve),
+            disk_reserve: if is_revert {
+                Some(0)
+            } else {
+                self.saves.disk_reserve
+            },
         }
     }
 
@@ -250,11 +278,8 @@ impl<'a> Helper<'a> {
         let Some(key) = &self.job.repository else {
             return Ok(());
         };
-        if self
-            .get(key, format!("snapshots/{save}").parse()?, None)
-            .await?
-            .is_empty()
-        {
+        let name = format!("snapshots/{save}").parse()?;
+        if self.get(key, name, None).await?.is_empty() {
             return Err(Failure {
                 error: "the repository is damaged: the last save is missing".to_owned(),
                 damaged: true,
@@ -268,11 +293,11 @@ impl<'a> Helper<'a> {
         let Some(key) = &self.job.repository else {
             return Ok(());
         };
-        let previous = key
-            .list
-            .as_ref()
-            .and_then(|list| Some((list.clone(), list.content_hash()?)));
-        self.files.0.extend(previous);
+        if let Some(previous) = &key.list
+            && let Some(hash) = previous.content_hash()
+        {
+            self.files.0.insert(previous.clone(), hash);
+        }
         let content = self.files.to_string().into_bytes();
         let name: FileName = format!("lists/{}", protocol::file_hash(&content)).parse()?;
         self.put(key, name.clone(), content).await?;
@@ -287,7 +312,7 @@ impl<'a> Helper<'a> {
         name: FileName,
         range: Option<(u32, u32)>,
     ) -> Result<Vec<u8>, Failure> {
-        let Saves { client, agent, .. } = self.saves;
+        let SaveService { client, agent, .. } = self.saves;
         let file = client.repository_file(agent, &key.id, &name, range).await;
         let content = file.map_err(|error| store_failure(&error))?;
         if name == FileName::config() {
@@ -297,7 +322,7 @@ impl<'a> Helper<'a> {
     }
 
     async fn put(&mut self, key: &RepositoryKey, name: FileName, content: Vec<u8>) -> Result<(), Failure> {
-        let Saves { client, agent, .. } = self.saves;
+        let SaveService { client, agent, .. } = self.saves;
         let size = u32::try_from(content.len())?;
         let hash = name
             .content_hash()
@@ -306,17 +331,23 @@ impl<'a> Helper<'a> {
         added.map_err(|error| store_failure(&error))?;
         self.stored_bytes += u64::from(size).next_multiple_of(BLOCK_BYTES);
         if name.as_str().starts_with("data/") {
-            self.uploads.packs.push((name.clone(), hash.clone(), size));
+            self.uploads.packs.push(Pack {
+                name: name.clone(),
+                hash: hash.clone(),
+                bytes: size,
+            });
         }
         self.files.0.insert(name, hash);
         Ok(())
     }
 
-    pub(super) fn check_permit(&self) -> Result<(), Failure> {
-        let is_permitted = self.token.is_none_or(&self.saves.is_permitted);
-        is_permitted
-            .then_some(())
-            .ok_or_else(|| Failure::new("this replica no longer leads the agent"))
+    pub(super) fn check_lease(&self) -> Result<(), Failure> {
+        if let Some(token) = self.token
+            && !(self.saves.holds_lease)(token)
+        {
+            return Err(Failure::new("this replica no longer leads the agent"));
+        }
+        Ok(())
     }
 
     pub(super) async fn report(&mut self, result: JobResult) -> Result<(), regent_client::Error> {

@@ -13,14 +13,22 @@ use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
 use super::helper::{Failure, Helper, Uploads, store_failure};
 use super::notes::Note;
-use super::{Lane, Saves};
+use super::{Lane, SaveService};
 use crate::assignment;
 
 /// Memory for the changed files of a frozen session. Copying more would take most of the freeze.
 const MAX_COPY_BYTES: u64 = 512 << 20;
 
+/// Priority of the helper process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ran {
+pub(super) enum Priority {
+    LowUnlessUrgent,
+    Normal,
+}
+
+/// Result of an attempt to run a job. The worker schedules the next attempt by it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum JobOutcome {
     /// There was no job, or it has to wait.
     Nothing,
     Done,
@@ -29,62 +37,79 @@ pub(super) enum Ran {
     Failed,
 }
 
-impl Saves {
-    /// Asks for the job of a home and runs it. It has a low priority unless it is urgent or `needs_priority`.
-    pub(super) async fn run_job(&self, work: &HomeWork, needs_priority: bool, uploads: &mut Uploads) -> Ran {
+impl SaveService {
+    /// Asks for the job of a home and runs it. `uploads` carries the stored packs from one attempt to the next.
+    pub(super) async fn run_job(
+        &self,
+        work: &HomeWork,
+        priority: Priority,
+        uploads: &mut Uploads,
+    ) -> JobOutcome {
         let Some(token) = *self.leading.borrow() else {
-            return Ran::Nothing;
+            return JobOutcome::Nothing;
         };
         let request = JobRequest {
             home_id: work.home_id,
             periodic: work.due.is_none(),
             key: self.key.lock().clone(),
         };
-        let job = self.client.home_job(&self.agent, &request).await;
-        let Ok(Some(job)) = job.inspect_err(|error| tracing::debug!(%error, "failed to get a job; retrying"))
-        else {
-            return Ran::Nothing;
+        let job = match self.client.home_job(&self.agent, &request).await {
+            Ok(Some(job)) => job,
+            Ok(None) => return JobOutcome::Nothing,
+            Err(error) => {
+                tracing::debug!(%error, "failed to get a job; retrying");
+                return JobOutcome::Nothing;
+            }
         };
+
         let mut helper = Helper::new(self, &job);
         helper.token = Some(token);
         helper.start_id = work.start_id;
-        helper.is_background = !job.urgent && !needs_priority;
+        helper.is_background = !job.urgent && priority == Priority::LowUnlessUrgent;
         helper.resume(std::mem::take(uploads));
         let performed = self.perform(&job, token, &mut helper).await;
-        // Not after a complete save: if the cluster refuses that, a store may have lost one of the packs.
-        if !matches!(performed, Ok(Some(_))) {
+        // Keep the packs of an incomplete job for its retry. Forget those of a complete save: if the cluster rejects the save, a
+        // store may have lost one of them.
+        let is_complete = matches!(performed, Ok(Some(_)));
+        if !is_complete {
             *uploads = std::mem::take(&mut helper.uploads);
         }
-        let (ran, result) = match performed {
-            Ok(None) => return Ran::Nothing,
-            Err(_) if !(self.is_permitted)(token) || *self.leading.borrow() > Some(token) => {
-                return Ran::Nothing;
-            }
-            // The job stays due, so it needs a backoff.
+
+        let (outcome, result) = match performed {
+            Ok(None) => return JobOutcome::Nothing,
+            Err(_) if self.has_lost_lead(token) => return JobOutcome::Nothing,
+            // A due save has skipped a file. The job stays due, so it needs the backoff of a failure.
             Ok(Some(result @ JobResult::Saved { skipped: Some(_), .. })) if !request.periodic => {
-                (Ran::Failed, result)
+                (JobOutcome::Failed, result)
             }
-            Ok(Some(result @ JobResult::Saved { exact: false, .. })) => (Ran::Inexact, result),
-            Ok(Some(result)) => (Ran::Done, result),
+            Ok(Some(result @ JobResult::Saved { exact: false, .. })) => (JobOutcome::Inexact, result),
+            Ok(Some(result)) => (JobOutcome::Done, result),
             Err(Failure { error, damaged }) => {
                 tracing::warn!(duty = ?job.duty, error, "job failed; retrying");
-                (Ran::Failed, JobResult::Failed { error, damaged })
+                (JobOutcome::Failed, JobResult::Failed { error, damaged })
             }
         };
         tracing::debug!(duty = ?job.duty, ?result, "job ended");
+
         let is_save = matches!(result, JobResult::Saved { .. });
         match helper.report(result).await {
-            Ok(()) => ran,
+            Ok(()) => outcome,
             Err(error) => {
                 tracing::warn!(%error, "failed to commit the result of a job; asking for the next one");
-                // Tells the owner that the stores lack the files of the save. If the job is outdated, this is rejected too.
+                // Report the save as failed, so that the owner learns that the stores lack its files. If the job is outdated,
+                // the cluster rejects this report too.
                 if is_save {
                     let Failure { error, damaged } = store_failure(&error);
                     drop(helper.report(JobResult::Failed { error, damaged }).await);
                 }
-                Ran::Failed
+                JobOutcome::Failed
             }
         }
+    }
+
+    /// Returns true if this process no longer holds the lease with this token, or leads under a newer token.
+    fn has_lost_lead(&self, token: FencingToken) -> bool {
+        !(self.holds_lease)(token) || self.leading.borrow().is_some_and(|current| current > token)
     }
 
     /// Returns `None` if the job has to wait for the end of a program or of another restore.
@@ -108,7 +133,8 @@ impl Saves {
             exists: self.homes().has_home(home).await?,
             note: self.notes.read(home).await?.unwrap_or_default(),
         };
-        let result = match job.duty.plan(execution.copy().await?.as_ref()) {
+
+        let result = match job.duty.plan(execution.local_copy().await?.as_ref()) {
             Plan::Report(result) => result,
             Plan::Save { base, last, verify } => {
                 let result = execution.save(base, last).await?;
@@ -152,17 +178,13 @@ impl Saves {
         else {
             return Ok(());
         };
+
         if damaged {
-            // Starts the repair. The cluster rejects it if the home has another repository by now.
-            drop(
-                helper
-                    .report(JobResult::Failed {
-                        error: error.clone(),
-                        damaged,
-                    })
-                    .await,
-            );
+            // The report starts the repair. The cluster rejects the report if the home has another repository by now.
+            let error = error.clone();
+            drop(helper.report(JobResult::Failed { error, damaged }).await);
         }
+        // The first byte tells the client whether an archive or an error follows. After that byte, no error can be sent.
         if helper.has_output {
             return Err(error);
         }
@@ -178,7 +200,7 @@ impl Saves {
 
 /// A job, with the copy that it has found.
 struct Execution<'a, 'b> {
-    saves: &'a Saves,
+    saves: &'a SaveService,
     job: &'a HomeJob,
     token: FencingToken,
     helper: &'a mut Helper<'b>,
@@ -188,7 +210,8 @@ struct Execution<'a, 'b> {
 }
 
 impl Execution<'_, '_> {
-    async fn copy(&mut self) -> Result<Option<LocalCopy>, Failure> {
+    /// Describes the copy on this disk, or returns `None` if it is missing or only partly restored.
+    async fn local_copy(&mut self) -> Result<Option<LocalCopy>, Failure> {
         if !self.exists || self.note.is_partial {
             return Ok(None);
         }
@@ -199,7 +222,8 @@ impl Execution<'_, '_> {
         }))
     }
 
-    /// Returns true if the start that the cluster expects uses the copy. That start has checked it, so only the origin was lost.
+    /// Returns true if the start that the cluster expects uses the copy. The start has checked the origin of the copy, so the
+    /// copy is current even if its origin stamp was lost since.
     async fn has_expected_program(&mut self) -> Result<bool, Failure> {
         let programs = self.saves.runtime.list().await?;
         let mut live = programs
@@ -208,7 +232,7 @@ impl Execution<'_, '_> {
         Ok(live.any(|program| Some(program.start_id) == self.helper.start_id))
     }
 
-    /// Stores the note and the origin, after a save or a restore.
+    /// Stores the note and the origin, after a save or a restore. Raises the origin even if the note cannot be written.
     async fn remember(&mut self) -> Result<(), RuntimeError> {
         let saves = self.saves;
         let home = self.home();
@@ -226,7 +250,7 @@ impl Execution<'_, '_> {
         if let Some(base) = base {
             self.helper.require_save(base).await?;
         }
-        // The mark of the note has a fingerprint, with which an unchanged home needs no request.
+        // Prefer the mark in the note: its fingerprint lets the helper recognize an unchanged home without asking the store.
         let base = base.map(|save| match self.mark() {
             Some(mark) if mark.id() == *save => mark,
             _ => Mark::from(save),
@@ -241,13 +265,14 @@ impl Execution<'_, '_> {
                 "a program outside the session keeps changing the files",
             ));
         }
-        if base.is_none_or(|base| base.save != saved.mark.save) {
+        let is_new_save = base.is_none_or(|base| base.save != saved.mark.save);
+        if is_new_save {
             self.helper.store_list().await?;
         }
 
-        let base = Some((repository, saved.mark));
-        if self.note.base != base || self.helper.origin < self.job.origin {
-            self.note.base = base;
+        let new_base = Some((repository, saved.mark));
+        if self.note.base != new_base || self.helper.origin < self.job.origin {
+            self.note.base = new_base;
             if let Err(error) = self.remember().await {
                 tracing::warn!(%error, "failed to write note; keeping it in memory");
             }
@@ -284,10 +309,17 @@ impl Execution<'_, '_> {
         if !self.note.is_partial {
             self.saves.notes.write(self.home(), note.clone()).await?;
         }
-        // Restores that have lacked room take turns. Waiting for the lock would keep a slot from the jobs of other users.
+
+        // A restore that runs out of space deletes its copy and leaves the note. Retries of such restores run one at a time. Do
+        // not wait for the lock, because this job holds a slot that other users may need.
         let has_lacked_room = self.note.is_partial && !self.exists;
-        let Ok(_turn) = has_lacked_room.then(|| self.saves.cramped.try_lock()).transpose() else {
-            return Ok(None);
+        let _turn = if has_lacked_room {
+            let Ok(turn) = self.saves.low_space_restore.try_lock() else {
+                return Ok(None);
+            };
+            Some(turn)
+        } else {
+            None
         };
 
         let task = Task::Restore {
@@ -297,7 +329,7 @@ impl Execution<'_, '_> {
         let base = self.note.base.take_if(|(id, _)| *id == repository);
         let restored = self.helper.run(task, base.map(|(_, mark)| mark)).await?;
 
-        // A new copy has no stamp yet.
+        // Record the assignment again: a copy that the restore has just created has no stamp yet.
         assignment::admit(&*self.saves.runtime, self.home(), self.job.assignment).await?;
         note.is_partial = false;
         note.base = Some((repository, restored.mark));
@@ -309,7 +341,7 @@ impl Execution<'_, '_> {
     async fn is_unchanged(&mut self) -> Result<bool, Failure> {
         let compared = self.helper.run(Task::Compare, self.mark()).await?;
         match compared.skipped {
-            // No save has that file, and another rescue would not get it either.
+            // The copy is unchanged except for a skipped file. No save has that file, and another rescue would skip it too.
             Some(error) if compared.is_exact => Err(Failure::new(error)),
             _ => Ok(compared.is_exact),
         }
@@ -317,7 +349,7 @@ impl Execution<'_, '_> {
 
     async fn delete(&mut self) -> Result<JobResult, Failure> {
         if self.exists {
-            self.helper.check_permit()?;
+            self.helper.check_lease()?;
             self.saves.runtime.remove_home(self.home(), self.token).await?;
         }
         self.saves.notes.remove(self.home()).await?;

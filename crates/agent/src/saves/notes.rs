@@ -76,7 +76,12 @@ impl Notes {
         let path = self.folder.join(format!("{home}.json"));
         let what = format!("cannot use the agent's file {}", path.display());
         let turn = self.order.clone().lock_owned().await;
-        let called = run_blocking(move || (call(&path), turn).0).await;
+        let called = run_blocking(move || {
+            // The thread holds the lock, because the call continues if this future is dropped.
+            let _turn = turn;
+            call(&path)
+        })
+        .await;
         called.map_err(|source| RuntimeError::Io { what, source })
     }
 }

@@ -12,8 +12,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::helper::Uploads;
-use super::jobs::Ran;
-use super::{Lane, RETRY_INTERVAL, Saves};
+use super::jobs::{JobOutcome, Priority};
+use super::{Lane, RETRY_INTERVAL, SaveService};
 
 /// Time after which a home that is new in the list is saved, unless its interval is shorter.
 const FIRST_INTERVAL: Duration = Duration::from_secs(10);
@@ -25,7 +25,7 @@ const MAX_SKIPPED: u32 = 12;
 const MAX_UNSAVED_INTERVALS: u32 = 3;
 
 /// Runs until it is dropped.
-pub(super) async fn run(saves: Arc<Saves>, list: watch::Receiver<HomeWork>) {
+pub(super) async fn run(saves: Arc<SaveService>, list: watch::Receiver<HomeWork>) {
     // All changes from before this time are saved.
     let (sender, saved_until) = watch::channel(Instant::now());
     tokio::join!(
@@ -34,7 +34,11 @@ pub(super) async fn run(saves: Arc<Saves>, list: watch::Receiver<HomeWork>) {
     );
 }
 
-async fn run_jobs(saves: &Saves, mut list: watch::Receiver<HomeWork>, saved_until: &watch::Sender<Instant>) {
+async fn run_jobs(
+    saves: &SaveService,
+    mut list: watch::Receiver<HomeWork>,
+    saved_until: &watch::Sender<Instant>,
+) {
     let mut schedule = Schedule::new();
     let mut uploads = Uploads::default();
     // Activity of the session before its last exact save, and the intervals since.
@@ -63,29 +67,39 @@ async fn run_jobs(saves: &Saves, mut list: watch::Receiver<HomeWork>, saved_unti
             Some(start) => saves.homes().activity(&work.session_id, start).await,
             None => None,
         };
-        if work.due.is_none() && activity.is_some() && activity == saved_activity && skipped < MAX_SKIPPED {
+        let is_idle = activity.is_some() && activity == saved_activity;
+        if work.due.is_none() && is_idle && skipped < MAX_SKIPPED {
             skipped += 1;
             schedule.checked_at = began;
             saved_until.send_replace(began);
             continue;
         }
 
-        let ran = saves
-            .run_job(&work, schedule.last == Ran::Inexact, &mut uploads)
-            .await;
-        saved_activity = if ran == Ran::Done { activity } else { None };
+        let priority = if schedule.last == JobOutcome::Inexact {
+            Priority::Normal
+        } else {
+            Priority::LowUnlessUrgent
+        };
+        let outcome = saves.run_job(&work, priority, &mut uploads).await;
+
+        saved_activity = if outcome == JobOutcome::Done {
+            activity
+        } else {
+            None
+        };
         skipped = 0;
         if work.start_id.is_none() {
             saved_until.send_replace(Instant::now());
-        } else if matches!(ran, Ran::Done | Ran::Inexact) {
+        } else if matches!(outcome, JobOutcome::Done | JobOutcome::Inexact) {
             saved_until.send_replace(began);
         }
-        schedule.record(work, ran);
+        schedule.record(work, outcome);
     }
 }
 
+/// Tells the cluster when changes stay unsaved for too long. Reports again only after `saved_until` has advanced.
 async fn report_lateness(
-    saves: &Saves,
+    saves: &SaveService,
     mut list: watch::Receiver<HomeWork>,
     mut saved_until: watch::Receiver<Instant>,
 ) {
@@ -113,7 +127,7 @@ async fn report_lateness(
         };
         match saves.client.report_home_job(&saves.agent, &report).await {
             Ok(()) => drop(saved_until.changed().await),
-            // The cluster also rejects it for a home that this agent is only restoring.
+            // The cluster also rejects the report for a home that this agent is only restoring.
             Err(_) => sleep(FIRST_INTERVAL).await,
         }
     }
@@ -125,10 +139,15 @@ struct Schedule {
     checked_at: Instant,
     /// False until the home was saved while its session runs.
     has_first_save: bool,
-    last: Ran,
-    /// Work for which the last job has run, and the earliest time of another one for it.
-    retry: Option<(HomeWork, Instant)>,
+    last: JobOutcome,
+    retry: Option<Retry>,
     backoff: FullJitter,
+}
+
+/// Delays another job for the same work as the last job.
+struct Retry {
+    work: HomeWork,
+    not_before: Instant,
 }
 
 impl Schedule {
@@ -136,7 +155,7 @@ impl Schedule {
         Self {
             checked_at: Instant::now(),
             has_first_save: false,
-            last: Ran::Nothing,
+            last: JobOutcome::Nothing,
             retry: None,
             backoff: FullJitter::new(RETRY_INTERVAL * 2, MAX_BACKOFF),
         }
@@ -144,7 +163,7 @@ impl Schedule {
 
     fn next_job(&self, work: &HomeWork) -> Instant {
         let earliest = match &self.retry {
-            Some((old, at)) if self.is_repetition(old, work) => *at,
+            Some(retry) if self.is_repetition(&retry.work, work) => retry.not_before,
             Some(_) | None => Instant::now(),
         };
         if work.due.is_some() {
@@ -161,22 +180,25 @@ impl Schedule {
         if old.requested != new.requested || old.awaited != new.awaited || old.start_id != new.start_id {
             return false;
         }
-        // The report of a failure also changes `due`.
-        self.last == Ran::Failed || old.due == new.due
+        // After a failure, another `due` does not mean new work: the report of the failure changes it too.
+        self.last == JobOutcome::Failed || old.due == new.due
     }
 
-    fn record(&mut self, work: HomeWork, ran: Ran) {
+    fn record(&mut self, work: HomeWork, outcome: JobOutcome) {
         let mut delay = RETRY_INTERVAL;
-        match ran {
-            Ran::Done | Ran::Inexact => {
+        match outcome {
+            JobOutcome::Done | JobOutcome::Inexact => {
                 self.checked_at = Instant::now();
                 self.has_first_save = work.start_id.is_some();
                 self.backoff.reset();
             }
-            Ran::Failed => delay = delay.max(self.backoff.next_delay()),
-            Ran::Nothing => {}
+            JobOutcome::Failed => delay = delay.max(self.backoff.next_delay()),
+            JobOutcome::Nothing => {}
         }
-        self.last = ran;
-        self.retry = Some((work, Instant::now() + delay));
+        self.last = outcome;
+        self.retry = Some(Retry {
+            work,
+            not_before: Instant::now() + delay,
+        });
     }
 }

@@ -130,12 +130,14 @@ async fn send_output(
             // Output comes before the timeout, because both are ready after a pause of the agent.
             biased;
             ended = &mut exit, if code.is_none() => {
-                (code, deadline) = (Some(ended), Some(Instant::now() + OUTPUT_TIMEOUT));
+                code = Some(ended);
+                deadline = Some(Instant::now() + OUTPUT_TIMEOUT);
             }
             piece = output.next(), if is_open => match piece {
                 Some(piece) => {
                     if code.is_some() {
-                        (waited, pieces) = (waited + asked.elapsed(), pieces + 1);
+                        waited += asked.elapsed();
+                        pieces += 1;
                     }
                     let (channel, bytes) = piece?;
                     writer.send(channel.number(), &bytes).await?;

@@ -17,7 +17,7 @@ use gateway::{FakeRuntime, Gateway, LAST_TOKEN, TOKEN, with_timeout};
 use regent_agent::control::{Fatal, key_of};
 use regent_agent::execute::Executor;
 use regent_agent::execute::journal::{Intent, Journal, Outcome, RunKey};
-use regent_agent::execute::permit::Permit;
+use regent_agent::execute::lease_check::LeaseCheck;
 use regent_agent::{Error, Options, run};
 use regent_client::clock::boot_ms;
 use regent_linux::files;
@@ -608,16 +608,16 @@ fn start_command(id: &str, session: &str, token: u64) -> CommandFrame {
 }
 
 #[tokio::test]
-async fn expired_permit_prevents_action_and_records() {
-    let (data, runtime, permit) = (
+async fn expired_lease_prevents_action_and_records() {
+    let (data, runtime, lease_check) = (
         tempfile::tempdir().unwrap(),
         FakeRuntime::new(),
-        Permit::for_replica(),
+        LeaseCheck::for_replica(),
     );
     let id = AgentId::new("dev").unwrap();
-    let executor = Executor::open(id, runtime.clone(), data.path(), permit.clone()).unwrap();
+    let executor = Executor::open(id, runtime.clone(), data.path(), lease_check.clone()).unwrap();
     let one = start_command("one", "a", 9);
-    permit.set(Some((FencingToken(9), boot_ms())));
+    lease_check.set(Some((FencingToken(9), boot_ms())));
     let refused = executor.execute(&one).await;
     assert!(
         matches!(&refused, Outcome::Failed { retryable: true, error, .. } if error.starts_with("not started")),
@@ -633,20 +633,20 @@ async fn expired_permit_prevents_action_and_records() {
         FencingToken(0),
         "the fence must not be raised"
     );
-    permit.set(Some((FencingToken(9), boot_ms() + 600_000)));
+    lease_check.set(Some((FencingToken(9), boot_ms() + 600_000)));
     assert!(matches!(executor.execute(&one).await, Outcome::Completed { .. }));
 }
 
 /// Writing the intent may take longer than the lease lasts.
 #[tokio::test]
-async fn permit_expiring_during_journal_write_prevents_the_action() {
-    let (data, runtime, permit) = (
+async fn lease_expiring_during_journal_write_prevents_the_action() {
+    let (data, runtime, lease_check) = (
         tempfile::tempdir().unwrap(),
         FakeRuntime::new(),
-        Permit::for_replica(),
+        LeaseCheck::for_replica(),
     );
     let id = AgentId::new("dev").unwrap();
-    let executor = Executor::open(id, runtime.clone(), data.path(), permit.clone()).unwrap();
+    let executor = Executor::open(id, runtime.clone(), data.path(), lease_check.clone()).unwrap();
     let one = start_command("one", "a", 9);
     // A named pipe in place of the journal entry blocks the journal until this test opens it.
     let pipe = data
@@ -654,15 +654,15 @@ async fn permit_expiring_during_journal_write_prevents_the_action() {
         .join("journal")
         .join(format!("{}.1.json", files::folder_name("one")));
     rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, rustix::fs::Mode::RWXU).unwrap();
-    permit.set(Some((FencingToken(9), boot_ms() + 600_000)));
+    lease_check.set(Some((FencingToken(9), boot_ms() + 600_000)));
     let executing = tokio::spawn(async move { executor.execute(&one).await });
     let opened = tokio::task::spawn_blocking(move || std::fs::OpenOptions::new().write(true).open(pipe));
-    // Opening succeeds once the journal reads the pipe, after the first permit check and the fence.
+    // Opening succeeds once the journal reads the pipe, after the first lease check and the fence.
     let writer = with_timeout("the journal to read the pipe", opened)
         .await
         .unwrap()
         .unwrap();
-    permit.set(None);
+    lease_check.set(None);
     drop(writer);
     let refused = with_timeout("the refusal", executing).await.unwrap();
     assert!(
@@ -677,7 +677,7 @@ async fn permit_expiring_during_journal_write_prevents_the_action() {
 async fn stop_works_if_the_journal_cannot_be_written() {
     let (data, runtime) = (tempfile::tempdir().unwrap(), FakeRuntime::new());
     let id = AgentId::new("dev").unwrap();
-    let executor = Executor::open(id, runtime.clone(), data.path(), Permit::unlimited()).unwrap();
+    let executor = Executor::open(id, runtime.clone(), data.path(), LeaseCheck::unlimited()).unwrap();
     runtime.put("a", ObservedState::Running);
     std::fs::remove_dir_all(data.path().join("journal")).unwrap();
     let stop = serde_json::from_value(json!({
@@ -701,7 +701,7 @@ async fn failure_under_an_old_leadership_is_not_recorded() {
     let (data, runtime) = (tempfile::tempdir().unwrap(), FakeRuntime::new());
     let open = || {
         let id = AgentId::new("dev").unwrap();
-        Executor::open(id, runtime.clone(), data.path(), Permit::unlimited()).unwrap()
+        Executor::open(id, runtime.clone(), data.path(), LeaseCheck::unlimited()).unwrap()
     };
     let (old, new) = (open(), open());
     let slow = start_command("one", "slow-fail", 8);

@@ -275,7 +275,7 @@ fn standby_stays_connected_and_executes_nothing() {
         panic!("no heartbeat");
     };
     assert!(matches!(*frame, AgentFrame::Heartbeat(_)));
-    assert!(!replica.0.leads() && replica.0.permit().is_none());
+    assert!(!replica.0.leads() && replica.0.lease_validity().is_none());
 }
 
 #[test]
@@ -310,7 +310,7 @@ fn replica_acts_only_after_keepalive_takeover_and_welcome() {
     assert!(replica.receive_command(10, &one).is_empty());
     assert_eq!(replica.receive(20, renewed(9, 1)), ["take over 9"]);
     assert!(replica.receive_command(20, &one).is_empty());
-    assert!(replica.0.permit().is_none(), "the fence is not raised yet");
+    assert!(replica.0.lease_validity().is_none(), "the fence is not raised yet");
     assert_eq!(
         replica.took_over(30, 9, &[here("a", ObservedState::Running)]),
         ["hello 1 [9]"]
@@ -318,7 +318,7 @@ fn replica_acts_only_after_keepalive_takeover_and_welcome() {
     assert!(replica.receive_command(30, &one).is_empty());
     assert_eq!(replica.receive(40, welcome(Some(9))), ["keepalive 9 #2"]);
     assert_eq!(replica.receive_command(40, &one), ["ack one", "begin one 9"]);
-    assert_eq!(replica.0.permit(), Some((FencingToken(9), 10 + validity_ms(TTL))));
+    assert_eq!(replica.0.lease_validity(), Some((FencingToken(9), 10 + validity_ms(TTL))));
     assert!(
         replica.receive(40, welcome(Some(9))).is_empty(),
         "a welcome without a preceding hello is ignored"
@@ -365,7 +365,7 @@ fn keepalives_are_sent_every_fifth_of_the_ttl() {
 #[test]
 fn outdated_duplicate_and_foreign_lease_frames_are_ignored() {
     let mut replica = Replica::leading(0, 9);
-    let before = replica.0.permit();
+    let before = replica.0.lease_validity();
     let other = ServerFrame::LeaseLost(LeaseLostFrame {
         token: None,
         name: LeaseName::new("job").unwrap(),
@@ -387,7 +387,7 @@ fn outdated_duplicate_and_foreign_lease_frames_are_ignored() {
         assert!(replica.receive(50, frame.clone()).is_empty(), "{frame:?}");
         assert!(replica.0.leads(), "{frame:?}");
     }
-    assert_eq!(replica.0.permit(), before);
+    assert_eq!(replica.0.lease_validity(), before);
 }
 
 #[test]
@@ -503,7 +503,7 @@ fn reconnecting_leader_keeps_leading() {
         replica.finished(50, &one, done()).is_empty(),
         "no command starts without a connection"
     );
-    assert_eq!(replica.0.permit(), Some((FencingToken(9), validity_ms(TTL))));
+    assert_eq!(replica.0.lease_validity(), Some((FencingToken(9), validity_ms(TTL))));
     assert_eq!(
         replica.connect(300, Some(9)),
         ["hello 0 [9]", "keepalive 9 #3"],
@@ -521,7 +521,7 @@ fn leader_that_reconnects_too_late_becomes_standby() {
         replica.receive_command(0, &one);
         replica.0.disconnected();
         assert_eq!(replica.connect(5_000, answer), ["hello 0 [9]", "campaign"]);
-        assert!(replica.0.permit().is_none());
+        assert!(replica.0.lease_validity().is_none());
         assert!(replica.finished(5_000, &one, done()).is_empty());
         replica.0.disconnected();
         assert_eq!(replica.connect(5_000, None), ["hello 0 []", "campaign"]);
@@ -539,7 +539,7 @@ fn loss_of_an_earlier_token_keeps_the_newer_grant() {
             reason: "expired".to_owned(),
         });
         replica.receive(0, loss);
-        assert_eq!(replica.0.permit().is_none(), ends, "token {token}");
+        assert_eq!(replica.0.lease_validity().is_none(), ends, "token {token}");
     }
 }
 
@@ -550,7 +550,7 @@ fn lease_loss_before_the_welcome_is_handled() {
     replica.0.connected(10, &[]);
     assert_eq!(replica.effects(), ["hello 0 [9]"]);
     assert!(replica.receive(10, lost()).is_empty());
-    assert!(replica.0.permit().is_none());
+    assert!(replica.0.lease_validity().is_none());
     assert_eq!(replica.receive(20, welcome(Some(9))), ["campaign"]);
 }
 
@@ -594,7 +594,7 @@ fn running_command_finishes_unreported_after_lease_loss() {
     replica.receive_command(0, &one);
     replica.receive_command(0, &two);
     assert_eq!(replica.receive(0, lost()), ["campaign"]);
-    assert!(replica.0.permit().is_none());
+    assert!(replica.0.lease_validity().is_none());
     assert!(
         replica.finished(0, &one, done()).is_empty(),
         "the outcome is not reported and command two does not start"
@@ -770,7 +770,7 @@ fn exiting_leader_finishes_its_command_then_releases() {
     assert!(replica.0.is_idle());
     replica.0.release(INTERVAL);
     assert_eq!(replica.effects(), ["release 9"]);
-    assert!(replica.0.permit().is_none());
+    assert!(replica.0.lease_validity().is_none());
 
     let mut standby = Replica::standing_by();
     standby.0.prepare_shutdown();

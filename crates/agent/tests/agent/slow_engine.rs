@@ -29,7 +29,7 @@ async fn start_that_the_runtime_has_fenced_runs_again() {
     let data = tempfile::tempdir().unwrap();
     let runtime = FakeRuntime::new();
     let id = AgentId::new("dev").unwrap();
-    let executor = Executor::open(id, runtime.clone(), data.path(), Permit::unlimited()).unwrap();
+    let executor = Executor::open(id, runtime.clone(), data.path(), LeaseCheck::unlimited()).unwrap();
     *runtime.fence.lock().unwrap() = FencingToken(9);
 
     let deposed = executor.execute(&start_command("one", "a", 8)).await;

@@ -2,7 +2,7 @@
 //! and an in-memory target.
 //!
 //! The shipped agent surrounds this state machine with sockets, files and a runtime. This module has minimal
-//! versions of them that keep the order of steps: permit, fence, intent, permit, action, outcome. A [`Target`]
+//! versions of them that keep the order of steps: lease check, fence, intent, lease check, action, outcome. A [`Target`]
 //! combines the host of the sessions with the agent's data folder. It survives the agent process, and replicas
 //! share it.
 
@@ -277,7 +277,7 @@ struct Agent {
     target: Target,
     rng: StdRng,
     session: Controller,
-    permit: Arc<Mutex<Option<(FencingToken, u64)>>>,
+    lease_validity: Arc<Mutex<Option<(FencingToken, u64)>>>,
     /// Token under which this replica considers itself the leader.
     leading_token: Option<u64>,
     events: mpsc::Sender<TaskEvent>,
@@ -363,7 +363,7 @@ async fn run_process(
         attempts: 0,
         rng,
         session: Controller::new(known),
-        permit: Arc::default(),
+        lease_validity: Arc::default(),
         leading_token: None,
         events,
         socket: None,
@@ -513,7 +513,7 @@ impl Agent {
     }
 
     fn apply_effects(&mut self) -> Option<Fatal> {
-        self.record_permit();
+        self.record_lease_validity();
         if self.session.is_up() {
             self.attempts = 0;
         }
@@ -554,11 +554,11 @@ impl Agent {
         }
     }
 
-    /// Passes the permit to running actions, and records how long this replica considers itself the leader.
-    fn record_permit(&mut self) {
-        let permit = self.session.permit();
-        *self.permit.lock() = permit;
-        let held = permit.map(|(token, _)| token.0);
+    /// Passes the validity of the lease to running actions, and records how long this replica considers itself the leader.
+    fn record_lease_validity(&mut self) {
+        let lease_validity = self.session.lease_validity();
+        *self.lease_validity.lock() = lease_validity;
+        let held = lease_validity.map(|(token, _)| token.0);
         let (now, name) = (self.context.now(), self.config.name());
         let lease = LeaseName::of_agent(&self.config.agent).to_string();
         let mut history = self.context.history();
@@ -571,7 +571,7 @@ impl Agent {
             }
             self.leading_token = held;
         }
-        let Some((token, until)) = permit.filter(|(_, until)| boot_ms() < *until) else {
+        let Some((token, until)) = lease_validity.filter(|(_, until)| boot_ms() < *until) else {
             return;
         };
         let until = self.location.rate.when(until);
@@ -589,14 +589,14 @@ impl Agent {
         if config.host_timeout_ms.is_some() && self.rng.random_bool(0.1) {
             act *= 20;
         }
-        let (permit, context) = (self.permit.clone(), self.context.clone());
+        let (lease_validity, context) = (self.lease_validity.clone(), self.context.clone());
         tokio::spawn(async move {
-            let permitted = |token: FencingToken| {
-                let permit = *permit.lock();
+            let holds_lease = |token: FencingToken| {
+                let lease_validity = *lease_validity.lock();
                 config.replica.is_none()
-                    || permit.is_some_and(|(own, until)| own == token && boot_ms() < until)
+                    || lease_validity.is_some_and(|(own, until)| own == token && boot_ms() < until)
             };
-            let outcome = execute(&context, &config, &target, &command, record, act, permitted).await;
+            let outcome = execute(&context, &config, &target, &command, record, act, holds_lease).await;
             let _ = events.send(TaskEvent::Finished(command, outcome)).await;
         });
     }
@@ -621,7 +621,7 @@ impl Agent {
     }
 }
 
-/// Executes a command in the same order as the shipped agent: permit, fence, intent, permit, action, outcome.
+/// Executes a command in the same order as the shipped agent: lease check, fence, intent, lease check, action, outcome.
 async fn execute(
     context: &ClientContext,
     config: &AgentConfig,
@@ -629,9 +629,9 @@ async fn execute(
     command: &CommandFrame,
     record_ms: u64,
     act_ms: u64,
-    permitted: impl Fn(FencingToken) -> bool,
+    holds_lease: impl Fn(FencingToken) -> bool,
 ) -> Outcome {
-    let not_permitted = || failed("the guard has expired".to_owned(), true);
+    let lease_not_held = || failed("the guard has expired".to_owned(), true);
     let action = match Action::parse(&config.agent, command) {
         Ok(action) => action,
         Err(error) => return failed(error, false),
@@ -639,8 +639,8 @@ async fn execute(
     let key = key_of(command);
     let session = target_of(&action).map(|target| target.session);
     sleep(Duration::from_millis(record_ms)).await;
-    if !permitted(command.token) {
-        return not_permitted();
+    if !holds_lease(command.token) {
+        return lease_not_held();
     }
     {
         let mut host = target.lock();
@@ -671,8 +671,8 @@ async fn execute(
             return failed("the host lease is lost".to_owned(), true);
         }
         let mut host = target.lock();
-        if !permitted(command.token) || host.admit(command.token).is_err() {
-            return not_permitted();
+        if !holds_lease(command.token) || host.admit(command.token).is_err() {
+            return lease_not_held();
         }
         let earlier = StartId::new(spec.start_id.session.0, spec.start_id.revision.0 - 1);
         host.watchdogs.revoke(&spec.session, earlier, context.now());
@@ -680,9 +680,9 @@ async fn execute(
     }
     sleep(Duration::from_millis(act_ms)).await;
     // Nothing but its permit keeps an exclusive start from completing late.
-    let is_late = !permitted(command.token) || target.lock().fence > command.token;
-    if exclusive.is_none() && !permitted(command.token) {
-        return not_permitted();
+    let is_late = !holds_lease(command.token) || target.lock().fence > command.token;
+    if exclusive.is_none() && !holds_lease(command.token) {
+        return lease_not_held();
     }
     let mut host = target.lock();
     let result = host.act(&action, context.now());
