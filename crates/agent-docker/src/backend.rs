@@ -20,6 +20,7 @@ use regent_runtime::{RuntimeError, RuntimeEvent};
 use regent_types::cidr::Cidr;
 use regent_types::image::ImageReference;
 use regent_types::{ClusterId, FencingToken, SessionName, StartId};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{broadcast, watch};
 use tokio_util::sync::CancellationToken;
@@ -58,11 +59,11 @@ pub(crate) struct Backend {
     /// Name of that image, which does not depend on the cluster. Locked during its import.
     pub(crate) own_image: tokio::sync::Mutex<Option<ImageReference>>,
     /// Last result of `Tool::Addresses`, and its time.
-    pub(crate) addresses: tokio::sync::Mutex<Option<([Vec<Cidr>; 2], Instant)>>,
-    /// Locked while the rule is added.
+    pub(crate) addresses: tokio::sync::Mutex<Option<(MachineAddresses, Instant)>>,
+    /// Locked while the firewall rule that separates users is added.
     pub(crate) separation: tokio::sync::Mutex<Separation>,
     /// Result of `Tool::Limits`.
-    pub(crate) default_limits: tokio::sync::OnceCell<[Option<i64>; 3]>,
+    pub(crate) default_limits: tokio::sync::OnceCell<HardLimits>,
     /// The agent is exiting. Each creation of a container holds this for reading.
     pub(crate) is_closed: Arc<tokio::sync::RwLock<bool>>,
     /// Pulls for which no start is waiting at the moment.
@@ -114,7 +115,7 @@ impl Backend {
         let docker = docker.clone();
         let is_closed = self.is_closed.clone().read_owned().await;
         if *is_closed {
-            // An error would be recorded as the outcome of a command.
+            // The agent is exiting. Never return, because an error would be recorded as the outcome of a command.
             drop(is_closed);
             return std::future::pending().await;
         }
@@ -176,9 +177,25 @@ pub(crate) struct Separation {
 
 /// The running tool that restores the agent's firewall rule. Dropping this ends it.
 pub(crate) struct RuleKeeper {
-    /// Cancelled once it has missed the rule, or has ended.
+    /// Cancelled once the tool has found the rule missing, or has ended.
     pub(crate) disturbed: CancellationToken,
     pub(crate) _task: AbortOnDropHandle<()>,
+}
+
+/// Addresses that a packet filter needs to know, as the engine's machine sees them.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct MachineAddresses {
+    /// Networks that a session with `network: public` must not reach.
+    pub(crate) closed_networks: Vec<Cidr>,
+    pub(crate) name_servers: Vec<Cidr>,
+}
+
+/// Hard resource limits that the engine gives a container by default. `None` means unlimited.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct HardLimits {
+    pub(crate) open_files: Option<i64>,
+    pub(crate) queued_signals: Option<i64>,
+    pub(crate) message_queue_bytes: Option<i64>,
 }
 
 /// Properties of the engine that affect container configuration.

@@ -145,6 +145,10 @@ impl SessionContainer {
         let port = main_port(inspected);
         // The summary of a container has no address.
         let has_url = state == ObservedState::Running && inspected.network_settings.is_some();
+        let url = match port {
+            Some(port) if has_url => Some(format!("http://{}/", SocketAddr::new(address(inspected), port))),
+            _ => None,
+        };
         let pid = inspected
             .state
             .as_ref()
@@ -158,9 +162,7 @@ impl SessionContainer {
             state,
             pid: pid.filter(|pid| *pid > 0),
             port,
-            url: port
-                .filter(|_| has_url)
-                .map(|port| format!("http://{}/", SocketAddr::new(address(inspected), port))),
+            url,
             started_at_ms: self.started_at().parse::<Time>().ok().map(|time| time.0),
             metadata,
             scheduling: regent_runtime::Scheduling::default(),
@@ -373,7 +375,10 @@ impl Backend {
             .and_then(|config| config.labels.clone())
             .unwrap_or_default();
         let is_ours = labels.get(names::CLUSTER).map(String::as_str) == Some(scope.cluster.as_str());
-        let Some(identity) = names::identity(&labels).filter(|_| is_ours) else {
+        if !is_ours {
+            return Ok(None);
+        }
+        let Some(identity) = names::identity(&labels) else {
             return Ok(None);
         };
         let mut container = SessionContainer {
@@ -409,14 +414,16 @@ impl Backend {
         container: &SessionContainer,
         grace: Duration,
     ) -> Result<(), bollard::errors::Error> {
-        let own = container
+        let configured_seconds = container
             .inspected
             .config
             .as_ref()
             .and_then(|config| config.stop_timeout);
-        let grace = grace.min(own.map_or(DEFAULT_STOP_TIMEOUT, |seconds| {
+        let max_grace = configured_seconds.map_or(DEFAULT_STOP_TIMEOUT, |seconds| {
             Duration::from_secs(seconds.unsigned_abs())
-        }));
+        });
+        let grace = grace.min(max_grace);
+
         // The engine accepts whole seconds only.
         let seconds = i32::try_from(grace.as_millis().div_ceil(1000)).unwrap_or(i32::MAX);
         let options = StopContainerOptionsBuilder::new().t(seconds).build();
@@ -425,7 +432,7 @@ impl Backend {
         let stopped = if let Ok(stopped) = tokio::time::timeout(grace + KILL_TIMEOUT, &mut stop).await {
             stopped
         } else {
-            // The engine kills only the init. Other processes can keep that from ending, by tracing it or locking its pipe.
+            // The engine kills only the init. Other processes can keep the init from ending, by tracing it or locking its pipe.
             let kill = Tool::Kill(container.id.clone());
             if let Err(error) = Box::pin(self.run_tool::<()>(&kill, "host")).await {
                 tracing::warn!(id = container.id, %error, "failed to kill the processes of a container; waiting for the engine");

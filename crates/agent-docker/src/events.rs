@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::Backend;
+use crate::exits::ExitCause;
 use crate::names;
 
 /// Upper bound of the first delay before reconnecting to the engine.
@@ -70,7 +71,12 @@ async fn follow_stream(backend: &Arc<Backend>, was_unavailable: &mut bool, backo
         .filters(&filters)
         .build();
     let mut events = backend.docker.events(Some(options));
-    if let Err(error) = backend.report_missed_exits(*was_unavailable).await {
+    let cause = if *was_unavailable {
+        ExitCause::EngineRestart
+    } else {
+        ExitCause::Program
+    };
+    if let Err(error) = backend.report_missed_exits(cause).await {
         tracing::warn!(%error, "failed to check for missed exits; retrying");
         return;
     }
@@ -118,7 +124,7 @@ async fn handle_events(backend: &Arc<Backend>, mut events: mpsc::Receiver<EventM
     loop {
         let handled = tokio::select! {
             Some(event) = events.recv() => handle_event(backend, event).await,
-            _ = compare.tick() => backend.report_missed_exits(false).await,
+            _ = compare.tick() => backend.report_missed_exits(ExitCause::Program).await,
         };
         if let Err(error) = handled {
             return error;
@@ -148,7 +154,10 @@ async fn handle_event(backend: &Arc<Backend>, event: EventMessage) -> Result<(),
         return Ok(());
     };
     let is_ours = labels.get(names::CLUSTER).map(String::as_str) == Some(scope.cluster.as_str());
-    let Some(identity) = names::identity(&labels).filter(|_| is_ours) else {
+    if !is_ours {
+        return Ok(());
+    }
+    let Some(identity) = names::identity(&labels) else {
         return Ok(());
     };
     let action = event.action.unwrap_or_default();

@@ -36,7 +36,9 @@ pub(crate) async fn share_deadlines(
     engine_host_name: Option<&str>,
 ) -> io::Result<SharedDeadlines> {
     let remote = || io::Error::other("the Docker engine runs on another machine");
-    engine.socket.as_ref().ok_or_else(remote)?;
+    if engine.socket.is_none() {
+        return Err(remote());
+    }
     if !engine.has_init {
         return Err(io::Error::other("the Docker engine has no init"));
     }
@@ -45,7 +47,7 @@ pub(crate) async fn share_deadlines(
     let deadlines = run_blocking(move || Deadlines::create(data.canonicalize()?.join("deadlines"))).await?;
     let source = match path_outside_of_own_container(docker, deadlines.folder()).await? {
         Some(path) => path,
-        // A socket can also lead to a virtual machine, or through a tunnel.
+        // Compare the host names, because a local socket can also lead to a virtual machine, or through a tunnel.
         None if engine_host_name == Some(fs::read_to_string("/proc/sys/kernel/hostname")?.trim()) => {
             deadlines.folder().to_owned()
         }
@@ -65,6 +67,7 @@ async fn path_outside_of_own_container(docker: &Docker, folder: &Path) -> io::Re
         Err(error) if is_missing(&error) => return Ok(None),
         inspected => inspected.map_err(io::Error::other)?.mounts.unwrap_or_default(),
     };
+    // Mounts can be nested. The folder is on the mount with the fewest path components between the two.
     let paths = mounts.into_iter().filter_map(|mount| {
         let below = folder.strip_prefix(mount.destination?).ok()?;
         Some((below.components().count(), Path::new(&mount.source?).join(below)))

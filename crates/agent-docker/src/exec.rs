@@ -27,6 +27,13 @@ const READ_BYTES: usize = 32 << 10;
 const DETACH_KEYS: &str = "ctrl-^,ctrl-@,ctrl-_,ctrl-@,ctrl-],ctrl-@,ctrl-_,ctrl-]";
 const START_FAILED: &str = "cannot start a program in the session";
 
+/// A program that the engine has started, with its streams.
+struct AttachedExec {
+    id: String,
+    stdin: Box<dyn AsyncWrite + Send + Unpin>,
+    output: ProgramOutput,
+}
+
 impl Backend {
     /// Starts a program in the container of a running session.
     pub(crate) async fn exec(
@@ -45,38 +52,29 @@ impl Backend {
             env: Some(variables.into_iter().collect()),
             ..ExecConfig::default()
         };
-        let (exec, stdin, output) = self.start_exec(&container.id, request, in_shell).await?;
-        let (pid, (exec, stdin, output)) = if let Some((pid, output)) = take_pid(output).await? {
-            (Some(pid), (exec, stdin, output))
+        let shell = self.start_exec(&container.id, request, in_shell).await?;
+        let (pid, exec) = if let Some((pid, output)) = take_pid(shell.output).await? {
+            (Some(pid), AttachedExec { output, ..shell })
         } else {
-            self.ensure_not_started(&exec).await?;
-            // Without a shell, the program runs, but it receives no signals.
-            if request.timeout.is_some() || request.cwd.as_ref().is_some_and(|cwd| !cwd.starts_with('/')) {
-                return Err(lacks_shell(session, "use a timeout or a relative directory in"));
-            }
-            let term = (request.tty && !request.env.contains_key("TERM")).then(|| format!("TERM={TERM}"));
-            let variables = request.env.iter().map(|(name, value)| format!("{name}={value}"));
-            let alone = ExecConfig {
-                cmd: Some(request.command.clone()),
-                env: Some(variables.chain(term).collect()),
-                working_dir: request.cwd.clone(),
-                ..ExecConfig::default()
-            };
-            (None, self.start_exec(&container.id, request, alone).await?)
+            // The image may have no shell. The program then runs directly, but receives no signals, because its pid is unknown.
+            self.ensure_not_started(&shell.id).await?;
+            let program = without_shell(session, request)?;
+            (None, self.start_exec(&container.id, request, program).await?)
         };
-        let (output, ended) = notify_at_end(output);
-        let exit = exit_code(self.docker.clone(), exec.clone(), ended)
+
+        let (output, ended) = notify_at_end(exec.output);
+        let exit = exit_code(self.docker.clone(), exec.id.clone(), ended)
             .boxed()
             .shared();
         let control = Control {
             docker: self.docker.clone(),
             container: container.id,
-            exec,
+            exec: exec.id,
             pid,
             has_terminal: request.tty,
         };
         Ok(StartedProgram {
-            stdin: request.stdin.then_some(stdin),
+            stdin: request.stdin.then_some(exec.stdin),
             output,
             exit,
             control: Box::new(control),
@@ -105,7 +103,7 @@ impl Backend {
         container: &str,
         request: &ExecRequest,
         program: ExecConfig,
-    ) -> Result<(String, Box<dyn AsyncWrite + Send + Unpin>, ProgramOutput), RuntimeError> {
+    ) -> Result<AttachedExec, RuntimeError> {
         let failed = || engine_error(START_FAILED);
         let TerminalSize { width, height } = request.size;
         let options = ExecConfig {
@@ -141,8 +139,34 @@ impl Backend {
             Ok(output) => Ok((Channel::Stdout, output.into_bytes())),
             Err(error) => Err(std::io::Error::other(message(&error))),
         });
-        Ok((exec, Box::new(input), output.boxed()))
+        Ok(AttachedExec {
+            id: exec,
+            stdin: Box::new(input),
+            output: output.boxed(),
+        })
     }
+}
+
+/// Returns the configuration that runs a program directly. Rejects requests that need a shell.
+fn without_shell(session: &SessionName, request: &ExecRequest) -> Result<ExecConfig, RuntimeError> {
+    let has_relative_cwd = request.cwd.as_ref().is_some_and(|cwd| !cwd.starts_with('/'));
+    if request.timeout.is_some() || has_relative_cwd {
+        return Err(lacks_shell(session, "use a timeout or a relative directory in"));
+    }
+    let mut env: Vec<String> = request
+        .env
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    if request.tty && !request.env.contains_key("TERM") {
+        env.push(format!("TERM={TERM}"));
+    }
+    Ok(ExecConfig {
+        cmd: Some(request.command.clone()),
+        env: Some(env),
+        working_dir: request.cwd.clone(),
+        ..ExecConfig::default()
+    })
 }
 
 /// Returns the exit code of a program. The engine knows it soon after the end of the output.

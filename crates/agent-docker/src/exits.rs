@@ -18,6 +18,15 @@ use crate::names::{ContainerIdentity, Scope};
 /// Time after an engine restart in which the engine may still end containers that it had left running.
 const RESTART_CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Assumed cause of exits that no event has announced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ExitCause {
+    /// The engine was available all the time, so the programs have ended by themselves.
+    Program,
+    /// The engine was unavailable, and may have ended the containers.
+    EngineRestart,
+}
+
 /// Suppresses exit reports of one session while an action ends its container on purpose.
 pub(crate) struct ExpectedExit<'a> {
     backend: &'a Backend,
@@ -130,9 +139,8 @@ impl Backend {
         let _ = self.events.send(RuntimeEvent::Restarted { reason });
     }
 
-    /// Compares tracked containers with those at the engine and reports exits that no event announced. If the engine
-    /// was unavailable, it counts as the cause of all these exits.
-    pub(crate) async fn report_missed_exits(&self, engine_was_unavailable: bool) -> Result<(), RuntimeError> {
+    /// Compares tracked containers with those at the engine and reports exits that no event announced.
+    pub(crate) async fn report_missed_exits(&self, cause: ExitCause) -> Result<(), RuntimeError> {
         let Some(scope) = self.scope() else { return Ok(()) };
         let tracked = self.exits.lock().all_unreported();
         if tracked.is_empty() {
@@ -147,7 +155,7 @@ impl Backend {
                 None | Some((_, ContainerPhase::Removing)) => {
                     self.report_removal(&scope, &id, &identity).await?;
                 }
-                Some((container, ContainerPhase::Exited(_))) if engine_was_unavailable => {
+                Some((container, ContainerPhase::Exited(_))) if cause == ExitCause::EngineRestart => {
                     lost.push(container.clone());
                 }
                 Some((_, ContainerPhase::Exited(exit))) => self.report_exit(&id, &identity, exit),
@@ -162,7 +170,7 @@ impl Backend {
                 }
             }
         }
-        if engine_was_unavailable {
+        if cause == ExitCause::EngineRestart {
             let deadline = Instant::now() + RESTART_CLEANUP_TIMEOUT;
             self.exits.lock().set_running_after_restart(deadline, running);
         }

@@ -1,7 +1,10 @@
 //! Pauses a container for a save.
 //!
-//! The engine shows such a pause like a hibernation, and refuses programs during it. So inspections and other calls wait for its
-//! end. A file records each pause, so that the next agent ends it if this one is killed.
+//! The engine shows such a freeze like a hibernation, and refuses to start programs during it. Three parts hide that:
+//!
+//! - A lock for each container. A freeze holds it for writing. Inspections and other calls wait for it in [`Backend::thawed`].
+//! - A task that pauses and resumes the container. It resumes after [`FREEZE_TIMEOUT`] at the latest, whatever the caller does.
+//! - A file that exists during the freeze. If the agent is killed, the next agent finds the file and resumes the container.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -10,7 +13,7 @@ use futures::FutureExt as _;
 use regent_runtime::StartId;
 use regent_runtime::saves::{FREEZE_TIMEOUT, Thaw};
 use regent_types::SessionName;
-use tokio::sync::{RwLock, oneshot};
+use tokio::sync::{OwnedRwLockWriteGuard, RwLock, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use crate::backend::{Backend, POLL_INTERVAL};
@@ -18,44 +21,68 @@ use crate::error::{is_missing, message};
 use crate::names;
 
 impl Backend {
+    /// Pauses a session until the result is awaited or dropped. Returns `None` if the session cannot be paused.
     pub(crate) async fn freeze(self: Arc<Self>, session: &SessionName, start_id: StartId) -> Option<Thaw> {
         let container = self.running_container(session, start_id, "freeze").await.ok()?;
-        // The pause would also stop its watchdog.
-        names::record(&container.inspected).filter(|record| !record.is_exclusive)?;
+        if names::record(&container.inspected)?.is_exclusive {
+            // The pause would also stop the session's watchdog.
+            return None;
+        }
         let id = container.id;
-        let given_up_at = Instant::now() + FREEZE_TIMEOUT;
-        // A waiting writer would block a call that holds the lock and inspects the container.
-        let lock = loop {
-            match self.freeze_lock(&id).try_write_owned() {
-                Err(_) if Instant::now() < given_up_at => tokio::time::sleep(POLL_INTERVAL).await,
-                locked => break locked.ok()?,
-            }
-        };
-        let (frozen, is_frozen) = oneshot::channel();
-        let (thaw, thawed) = oneshot::channel::<()>();
-        let pause = tokio::spawn(async move {
+        let lock = self.lock_for_freeze(&id).await?;
+
+        let (report_frozen, frozen) = oneshot::channel();
+        let (request_thaw, thaw_requested) = oneshot::channel::<()>();
+        // The task returns whether the container stayed paused until the caller asked for the thaw.
+        let task = tokio::spawn(async move {
             let _lock = lock;
-            // A hibernation may have come first.
-            self.is_paused(&id).await.filter(|is_paused| !is_paused)?;
-            tokio::fs::write(self.freeze_file(&id), "").await.ok()?;
+            // A hibernation may have paused the container meanwhile. The thaw would then wake the session.
+            if self.is_paused(&id).await != Some(false) {
+                return false;
+            }
+            if tokio::fs::write(self.freeze_file(&id), "").await.is_err() {
+                return false;
+            }
+
             let deadline = Instant::now() + FREEZE_TIMEOUT;
-            let is_in_time = self.docker.pause_container(&id).await.is_ok()
-                && frozen.send(()).is_ok()
-                && timeout_at(deadline, thawed).await.is_ok();
-            Some(self.end_freeze(&id).await && is_in_time)
+            let mut is_in_time = false;
+            if self.docker.pause_container(&id).await.is_ok() && report_frozen.send(()).is_ok() {
+                is_in_time = timeout_at(deadline, thaw_requested).await.is_ok();
+            }
+            let was_paused = self.end_freeze(&id).await;
+            was_paused && is_in_time
         });
-        is_frozen.await.ok()?;
+
+        frozen.await.ok()?;
         let thaw = async move {
-            drop(thaw);
-            matches!(pause.await, Ok(Some(true)))
+            // Closing the channel is the request, so dropping this future also ends the freeze.
+            drop(request_thaw);
+            matches!(task.await, Ok(true))
         };
         Some(thaw.boxed())
+    }
+
+    /// Takes the lock of a container for writing, or returns `None` after [`FREEZE_TIMEOUT`].
+    ///
+    /// Polls, because a queued writer blocks new readers, and a call that holds the lock takes it again to inspect the container.
+    async fn lock_for_freeze(&self, id: &str) -> Option<OwnedRwLockWriteGuard<()>> {
+        let deadline = Instant::now() + FREEZE_TIMEOUT;
+        loop {
+            if let Ok(lock) = self.freeze_lock(id).try_write_owned() {
+                return Some(lock);
+            }
+            if Instant::now() >= deadline {
+                return None;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Waits for the end of a freeze, and prevents the next one until the result is dropped.
     pub(crate) async fn thawed(&self, id: &str) -> impl Send + use<> {
         let guard = self.freeze_lock(id).read_owned().await;
         if self.is_frozen(id) {
+            // The file is left from another agent process, or from a failed attempt to resume the container.
             self.end_freeze(id).await;
         }
         guard
@@ -65,10 +92,11 @@ impl Backend {
         self.freeze_file(id).exists()
     }
 
-    /// Returns true if the container was paused until now.
+    /// Resumes a container. Returns true if the container was paused until now.
     async fn end_freeze(&self, id: &str) -> bool {
         let ended = self.docker.unpause_container(id).await;
         match &ended {
+            // The container may still be paused. Keep the file, so that the next call of `thawed` tries again.
             Err(error) if !is_missing(error) && self.is_paused(id).await != Some(false) => {
                 tracing::warn!(
                     container = id,
@@ -76,7 +104,7 @@ impl Backend {
                     "failed to resume container; retrying"
                 );
             }
-            // Fails if another call has removed it.
+            // The removal fails if a concurrent call has removed the file.
             _ => drop(tokio::fs::remove_file(self.freeze_file(id)).await),
         }
         ended.is_ok()

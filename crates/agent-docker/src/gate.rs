@@ -5,7 +5,7 @@
 //! 1. The container starts in the network `none`. Its entry point is the gate, which waits.
 //! 2. A tool with `NET_ADMIN` joins the namespace and installs the filter.
 //! 3. The agent moves the container to the network of its user.
-//! 4. The gate notices both, and becomes the program.
+//! 4. The gate sends packets to a reserved address until the filter rejects one. It then executes the program.
 //!
 //! The machine tracks the open connections of an ended container for days. So another tool lists the connections of the network
 //! before step 3, and afterwards deletes those that belong to no other container.
@@ -31,22 +31,39 @@ use regent_runtime::RuntimeError;
 use regent_runtime::exec::{CANNOT_EXECUTE, NOT_FOUND};
 use regent_types::cidr::Cidr;
 
-use crate::backend::{Backend, POLL_INTERVAL, RegentImage};
+use crate::backend::{Backend, MachineAddresses, POLL_INTERVAL, RegentImage};
 use crate::containers::ContainerPhase;
 use crate::error::{is_missing, message};
 use crate::names;
 use crate::tools::Tool;
 
-const NONE: &str = "none";
-/// Reserved address that every filter rejects. Without a network it is unreachable, which is another error.
-const MARKER: IpAddr = IpAddr::V4(Ipv4Addr::new(240, 0, 0, 1));
+const NO_NETWORK: &str = "none";
+/// Reserved address that every filter rejects. A packet to it fails with "permission denied" only once the container has
+/// both its filter and its network. Without a network, the error is "unreachable".
+const PROBE_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(240, 0, 0, 1));
 /// Timeout for the agent to connect a container.
 const GATE_TIMEOUT: Duration = Duration::from_mins(2);
 const GATE_INTERVAL: Duration = Duration::from_millis(10);
-/// Age at which the addresses of the engine's machine are read again. That takes a container.
+/// Age at which the addresses of the engine's machine are read again. Each read starts a container.
 const ADDRESSES_INTERVAL: Duration = Duration::from_mins(1);
-/// Attempts to move a container to a network. One fails if another replica does the same.
+/// Attempts to move a container to a network. An attempt can fail while another replica moves the same container.
 const MOVE_ATTEMPTS: usize = 10;
+
+/// Way in which a container with a packet filter was started.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StartedBy {
+    /// An agent started the container outside of its user's network.
+    Agent,
+    /// Another client of the engine, such as `docker restart`, started the container inside of its user's network.
+    OtherClient,
+}
+
+/// State that a container must have for a move to another network.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MoveIf {
+    Stopped,
+    Running,
+}
 
 impl Backend {
     /// Starts the container of a session, also if its network was created again since its last run.
@@ -58,16 +75,21 @@ impl Backend {
         }
         let host = container.host_config.unwrap_or_default();
         self.start_holder(&host).await?;
-        let network = host.network_mode.filter(|_| !is_filtered);
-        self.move_to(id, network.as_deref().unwrap_or(NONE), false)
-            .await?;
+
+        // A container that needs a filter gets its network only in `open_gate`.
+        let network = if is_filtered {
+            NO_NETWORK
+        } else {
+            host.network_mode.as_deref().unwrap_or(NO_NETWORK)
+        };
+        self.move_to(id, network, MoveIf::Stopped).await?;
         self.start_container(id).await?;
         self.open_gate(id).await
     }
 
-    /// Filters and connects a running container if it waits for that.
+    /// Filters and connects a running container if it still waits at its gate.
     pub(crate) async fn open_gate(&self, id: &str) -> Result<(), Error> {
-        self.filter(id, false).await
+        self.filter_and_connect(id, StartedBy::Agent).await
     }
 
     /// Completes the starts and wakes of a leader that has ended. Their containers run, so their commands count as done.
@@ -86,15 +108,15 @@ impl Backend {
 
     /// Filters a container that has just started with a network, as after `docker restart`.
     pub(crate) async fn filter_foreign_start(self: Arc<Self>, id: String) {
-        if let Err(error) = self.filter(&id, true).await
+        if let Err(error) = self.filter_and_connect(&id, StartedBy::OtherClient).await
             && !is_missing(&error)
         {
             tracing::error!(id, %error, "failed to filter a restarted container; restart its session");
         }
     }
 
-    /// Filters and connects a container that needs a filter, if `is_connected` describes it.
-    async fn filter(&self, id: &str, is_connected: bool) -> Result<(), Error> {
+    /// Does steps 2 and 3. Skips a container that needs no filter, or whose networks do not match `started_by`.
+    async fn filter_and_connect(&self, id: &str, started_by: StartedBy) -> Result<(), Error> {
         let container = self.docker.inspect_container(id, None).await?;
         let allowed = names::record(&container).and_then(|record| record.allowed_networks);
         let joined = container
@@ -102,124 +124,152 @@ impl Backend {
             .and_then(|settings| settings.networks)
             .unwrap_or_default();
         let network = container.host_config.and_then(|host| host.network_mode);
-        let Some((allowed, network)) =
-            allowed.zip(network.filter(|name| joined.contains_key(name) == is_connected))
-        else {
+        let (Some(allowed), Some(network)) = (allowed, network) else {
             return Ok(());
         };
-        let (filter, subnet) = self.filter_tool(&network, allowed).await?;
-        let inside = format!("container:{id}");
-        let forget = Tool::Forget(subnet);
-        let (tool, tracked) = tokio::join!(
-            Box::pin(self.run_tool::<()>(&filter, &inside)),
-            Box::pin(self.run_tool::<()>(&forget, "host"))
+        let is_connected = joined.contains_key(&network);
+        match started_by {
+            // An earlier call or another replica has completed the start.
+            StartedBy::Agent if is_connected => return Ok(()),
+            // The engine also announces the agent's own starts, which `open_gate` completes.
+            StartedBy::OtherClient if !is_connected => return Ok(()),
+            StartedBy::Agent | StartedBy::OtherClient => {}
+        }
+
+        // Install the filter, and meanwhile list the tracked connections of the subnet.
+        let addresses = self.machine_addresses().await?;
+        let subnet = self.ipv4_subnet(&network).await?;
+        let filter = Tool::Filter {
+            rules: self.filter_rules(allowed, addresses, subnet),
+            connection_limit: self.options.connection_limit,
+            subnet,
+        };
+        let flush = Tool::FlushConntrack(subnet);
+        let container_namespace = format!("container:{id}");
+        let (filtered, listed) = tokio::join!(
+            Box::pin(self.run_tool::<()>(&filter, &container_namespace)),
+            Box::pin(self.run_tool::<()>(&flush, "host"))
         );
-        if tool.is_err()
-            && self
-                .docker
-                .inspect_container(id, None)
-                .await?
-                .state
-                .and_then(|state| state.running)
-                == Some(false)
-        {
-            // The exit is reported, with the log.
+        if filtered.is_err() && self.has_stopped(id).await? {
+            // A container that has exited needs no filter. Its exit is reported instead, with its log.
             return Ok(());
         }
-        // The removal of a tool would compete with the next calls.
-        let (_tool, tracked) = tool.and_then(|tool| Ok((tool, tracked?))).map_err(|error| {
-            io::Error::other(format!(
-                "cannot enforce `network: public`: {}; `network: outbound` in the template needs no filter",
-                message(&error)
-            ))
-        })?;
-        self.move_to(id, &network, true).await?;
-        let forget = async {
-            let members = self.docker.inspect_network(&network, None).await?.containers;
-            // After a foreign start, the list can already have connections of this container.
-            let kept = members
-                .into_iter()
-                .flatten()
-                .filter(|(member, _)| member != id || is_connected);
-            let kept = kept.filter_map(|(_, member)| member.ipv4_address?.parse::<IpNet>().ok());
-            tracked
-                .forget(&kept.map(|address| address.addr()).collect::<Vec<_>>())
-                .await
+        // Keep the tool until the end, because the removal of its container would compete with the next calls to the engine.
+        let _filter_tool = filtered.map_err(|error| cannot_enforce(&error))?;
+        let flush_tool = listed.map_err(|error| cannot_enforce(&error))?;
+
+        self.move_to(id, &network, MoveIf::Running).await?;
+
+        let flushed = async {
+            let kept = self.addresses_to_keep(id, &network, started_by).await?;
+            flush_tool.flush_except(&kept).await
         };
-        if let Err(error) = forget.await {
+        if let Err(error) = flushed.await {
             tracing::warn!(id, %error, "failed to delete old tracked connections; retrying at the next start");
         }
         Ok(())
     }
 
-    /// Returns the filter for a container, and its subnet.
-    async fn filter_tool(&self, network: &str, allowed: Vec<Cidr>) -> Result<(Tool, Cidr), Error> {
+    /// Returns the addresses of the engine's machine, cached for [`ADDRESSES_INTERVAL`].
+    async fn machine_addresses(&self) -> Result<MachineAddresses, Error> {
         let mut cached = self.addresses.lock().await;
-        let ([closed, name_servers], _) =
-            match cached.clone().filter(|(_, at)| at.elapsed() < ADDRESSES_INTERVAL) {
-                Some(addresses) => addresses,
-                None => cached
-                    .insert((
-                        self.run_tool(&Tool::Addresses, "host").await?.value,
-                        Instant::now(),
-                    ))
-                    .clone(),
-            };
-        drop(cached);
-        let mut rules = vec![Rule::Reject(MARKER.into())];
-        rules.extend(allowed.into_iter().map(Rule::Allow));
-        // The engine forwards queries from within the namespace of the container.
-        rules.extend(name_servers.into_iter().map(Rule::AllowDns));
+        if let Some((addresses, read_at)) = &*cached
+            && read_at.elapsed() < ADDRESSES_INTERVAL
+        {
+            return Ok(addresses.clone());
+        }
+        let addresses: MachineAddresses = self.run_tool(&Tool::Addresses, "host").await?.value;
+        *cached = Some((addresses.clone(), Instant::now()));
+        Ok(addresses)
+    }
+
+    async fn ipv4_subnet(&self, network: &str) -> Result<Cidr, Error> {
         let network = self.docker.inspect_network(network, None).await?;
         let ranges = network.ipam.and_then(|ipam| ipam.config).unwrap_or_default();
-        let mut subnets = ranges
+        ranges
             .into_iter()
-            .filter_map(|range| range.subnet?.parse::<Cidr>().ok());
-        let subnet = subnets
+            .filter_map(|range| range.subnet?.parse::<Cidr>().ok())
             .find(|subnet| subnet.0.addr().is_ipv4())
-            .ok_or_else(|| io::Error::other("its network has no IPv4 addresses"))?;
-        // The machine has the first address, and receives broadcasts.
-        let own = subnet
+            .ok_or_else(|| io::Error::other("its network has no IPv4 addresses").into())
+    }
+
+    /// Returns the rules for a container in `subnet`. The first rule that matches a packet decides.
+    fn filter_rules(&self, allowed: Vec<Cidr>, addresses: MachineAddresses, subnet: Cidr) -> Vec<Rule> {
+        let mut rules = vec![Rule::Reject(PROBE_ADDRESS.into())];
+        rules.extend(allowed.into_iter().map(Rule::Allow));
+        // The engine forwards queries from within the namespace of the container.
+        rules.extend(addresses.name_servers.into_iter().map(Rule::AllowDns));
+
+        // Allow the user's other sessions, but not the machine, which has the first address and receives broadcasts.
+        let machine = subnet
             .0
             .hosts()
             .take(1)
             .chain([subnet.0.network(), subnet.0.broadcast()]);
-        rules.extend(own.map(|address| Rule::Reject(address.into())));
+        rules.extend(machine.map(|address| Rule::Reject(address.into())));
         rules.push(Rule::Allow(subnet));
+
+        // The pools contain the networks of all other users.
         let pools = self.options.subnet_pools.iter().map(|pool| Cidr((*pool).into()));
-        rules.extend(pools.chain(closed).map(Rule::Reject));
-        Ok((Tool::Filter(rules, self.options.connection_limit, subnet), subnet))
+        rules.extend(pools.chain(addresses.closed_networks).map(Rule::Reject));
+        rules
     }
 
-    /// Makes a network the only one of a container. Does nothing unless `is_running` describes the container.
-    async fn move_to(&self, id: &str, network: &str, is_running: bool) -> Result<(), Error> {
+    async fn has_stopped(&self, id: &str) -> Result<bool, Error> {
+        let container = self.docker.inspect_container(id, None).await?;
+        Ok(container.state.and_then(|state| state.running) == Some(false))
+    }
+
+    /// Returns the addresses in a network whose tracked connections must survive the start of container `id`.
+    async fn addresses_to_keep(
+        &self,
+        id: &str,
+        network: &str,
+        started_by: StartedBy,
+    ) -> Result<Vec<IpAddr>, Error> {
+        let network = self.docker.inspect_network(network, None).await?;
+        let mut members = network.containers.unwrap_or_default();
+        if started_by == StartedBy::Agent {
+            // The container had no network when the connections were listed, so those with its address are stale.
+            members.remove(id);
+        }
+        Ok(members
+            .into_values()
+            .filter_map(|member| member.ipv4_address?.parse::<IpNet>().ok())
+            .map(|address| address.addr())
+            .collect())
+    }
+
+    /// Connects a container to `network` and disconnects it from all others. Does nothing unless `condition` holds.
+    async fn move_to(&self, id: &str, network: &str, condition: MoveIf) -> Result<(), Error> {
         for _ in 1..MOVE_ATTEMPTS {
-            if self.try_move_to(id, network, is_running).await.is_ok() {
+            if self.try_move_to(id, network, condition).await.is_ok() {
                 return Ok(());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        self.try_move_to(id, network, is_running).await
+        self.try_move_to(id, network, condition).await
     }
 
-    async fn try_move_to(&self, id: &str, network: &str, is_running: bool) -> Result<(), Error> {
-        let current = self.docker.inspect_network(network, None).await?.id;
+    async fn try_move_to(&self, id: &str, network: &str, condition: MoveIf) -> Result<(), Error> {
+        let network_id = self.docker.inspect_network(network, None).await?.id;
         let container = self.docker.inspect_container(id, None).await?;
-        if container.state.and_then(|state| state.running) != Some(is_running) {
+        let must_run = condition == MoveIf::Running;
+        if container.state.and_then(|state| state.running) != Some(must_run) {
             return Ok(());
         }
+
         let mut is_connected = false;
         let joined = container
             .network_settings
             .and_then(|settings| settings.networks)
             .unwrap_or_default();
         for (name, endpoint) in BTreeMap::from_iter(joined) {
-            // The id is empty before the first run.
-            if name == network
-                && endpoint
-                    .network_id
-                    .is_none_or(|id| id.is_empty() || Some(id) == current)
-            {
+            // A network that was created again has the same name but another id. The id is empty before the first run.
+            let is_current = endpoint
+                .network_id
+                .is_none_or(|joined_id| joined_id.is_empty() || Some(joined_id) == network_id);
+            if name == network && is_current {
                 is_connected = true;
             } else {
                 let request = NetworkDisconnectRequest {
@@ -232,14 +282,12 @@ impl Backend {
         if is_connected {
             return Ok(());
         }
-        let name = container
-            .config
-            .and_then(|config| config.hostname)
-            .filter(|_| network != NONE);
-        let endpoint = EndpointSettings {
-            aliases: name.map(|name| vec![name]),
-            ..EndpointSettings::default()
-        };
+
+        let mut endpoint = EndpointSettings::default();
+        if network != NO_NETWORK {
+            let hostname = container.config.and_then(|config| config.hostname);
+            endpoint.aliases = hostname.map(|hostname| vec![hostname]);
+        }
         let request = NetworkConnectRequest {
             container: id.to_owned(),
             endpoint_config: Some(endpoint),
@@ -248,16 +296,25 @@ impl Backend {
     }
 }
 
-/// Returns the entry point for a container with these variables.
+fn cannot_enforce(error: &Error) -> io::Error {
+    io::Error::other(format!(
+        "cannot enforce `network: public`: {}; `network: outbound` in the template needs no filter",
+        message(error)
+    ))
+}
+
+/// Returns the command that runs the gate in a container with these environment variables.
 pub(crate) fn command<'a>(regent: &RegentImage, env: impl Iterator<Item = &'a String>) -> Vec<String> {
     let mut words = regent.internal(&["gate"]);
-    // A dynamically linked gate also loads the image's `LD_PRELOAD`, and the libraries which that needs.
-    if let Some(path) = env
+    // A dynamically linked gate also loads the image's `LD_PRELOAD`, which may need other libraries of the image. So append the
+    // container's search path to the linker's `--library-path`.
+    let container_path = env
         .filter_map(|variable| variable.strip_prefix("LD_LIBRARY_PATH="))
-        .last()
-        && let Some(own) = words.iter_mut().find(|word| *word == names::RELAY_FOLDER)
+        .last();
+    if let Some(container_path) = container_path
+        && let Some(linker_path) = words.iter_mut().find(|word| *word == names::RELAY_FOLDER)
     {
-        own.extend([":", path]);
+        linker_path.extend([":", container_path]);
     }
     words
 }
@@ -266,9 +323,7 @@ pub(crate) fn command<'a>(regent: &RegentImage, env: impl Iterator<Item = &'a St
 pub(crate) fn main(program: &OsStr, arguments: &[OsString]) -> ExitCode {
     let deadline = Instant::now() + GATE_TIMEOUT;
     let error = loop {
-        let sent =
-            UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).and_then(|socket| socket.send_to(&[], (MARKER, 9)));
-        if sent.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied) {
+        if is_filtered_and_connected() {
             break Command::new(program).args(arguments).exec();
         }
         if Instant::now() >= deadline {
@@ -276,7 +331,8 @@ pub(crate) fn main(program: &OsStr, arguments: &[OsString]) -> ExitCode {
         }
         std::thread::sleep(GATE_INTERVAL);
     };
-    // The exit code tells the same.
+
+    // If the write fails, the exit code still reports the failure.
     let _ = io::stderr()
         .write_all(format!("{START_ERROR}cannot execute {}: {error}\n", program.display()).as_bytes());
     ExitCode::from(if error.kind() == io::ErrorKind::NotFound {
@@ -284,4 +340,11 @@ pub(crate) fn main(program: &OsStr, arguments: &[OsString]) -> ExitCode {
     } else {
         CANNOT_EXECUTE
     })
+}
+
+fn is_filtered_and_connected() -> bool {
+    const DISCARD_PORT: u16 = 9;
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0));
+    let sent = socket.and_then(|socket| socket.send_to(&[], (PROBE_ADDRESS, DISCARD_PORT)));
+    sent.is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }

@@ -40,6 +40,7 @@ impl Backend {
             ContainerPhase::Hibernated | ContainerPhase::Paused => return Ok(self.observe(&container)),
             ContainerPhase::Running => {}
         }
+
         let mode =
             names::record(&container.inspected).map_or(HibernateMode::Restart, |record| record.hibernate);
         match mode {
@@ -78,6 +79,8 @@ impl Backend {
         let scope = self.require_scope()?;
         self.wait_for_engine().await?;
         self.check_fence(session.token).await?;
+
+        // If the container was pruned, create it again from the stored start request.
         let found = self.container(&session.session, session.start_id).await;
         let needs_start = match &found {
             // An interrupted wake may have created the container again.
@@ -91,6 +94,7 @@ impl Backend {
             self.remove_old_markers(&scope, session, &container).await?;
             return Ok(started);
         }
+
         let container = found?;
         let host = container.inspected.host_config.as_ref();
         if host.and_then(|host| host.network_mode.as_deref()) != Some("none") {
@@ -101,6 +105,7 @@ impl Backend {
             // `docker network prune` removes the networks of stopped and waiting containers.
             self.reserve_network(&scope, &spec).await?;
         }
+
         let failed = || engine_error(format!("cannot wake session {}", session.session));
         match container.phase() {
             ContainerPhase::Exited(exit) => return Err(wrong_state(session, "wake", exit.to_string())),

@@ -2,7 +2,8 @@
 //!
 //! If a home moves between two agents of one engine, that name is taken. The new volume then also has the id of its agent.
 //!
-//! Labels cannot change, so a stamp is an empty volume beside the home, with its value in the name.
+//! Labels cannot change, so a stamp is an empty volume beside the home, with its value in the name. Raising a stamp creates
+//! the new volume before it removes the older ones, and the highest value counts. So a crash never lowers a stamp.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -18,8 +19,16 @@ use crate::error::{engine_error, is_conflict, is_missing};
 use crate::names::{self, Scope, VolumePurpose};
 use crate::volumes::NO_FORCE;
 
+/// This agent's own copy of a home.
+pub(crate) struct OwnHome {
+    /// Name that the volume has, or will have once it is created.
+    pub(crate) volume: String,
+    pub(crate) exists: bool,
+}
+
 impl Backend {
-    /// Returns the volume of a start. Creates it if it is missing and the start allows that; the engine would create any.
+    /// Returns the name of a start's home volume. Creates a missing volume only if the start allows a new home. Without this
+    /// check, the engine would silently mount an empty volume.
     pub(crate) async fn ensure_home(&self, scope: &Scope, spec: &StartSpec) -> Result<String, RuntimeError> {
         let name = self.home_volume(scope, spec.home.id).await?;
         if self.find_volume(&name).await?.is_none() {
@@ -35,12 +44,18 @@ impl Backend {
         Ok(second.map_or_else(|| scope.home(home), |volume| volume.name))
     }
 
-    /// Returns the name of this agent's own copy of a home, and whether that exists.
-    pub(crate) async fn own_home(&self, scope: &Scope, home: HomeId) -> Result<(String, bool), RuntimeError> {
+    /// Looks up this agent's own copy of a home. The volume of another agent on the same engine does not count.
+    pub(crate) async fn own_home(&self, scope: &Scope, home: HomeId) -> Result<OwnHome, RuntimeError> {
         let name = self.home_volume(scope, home).await?;
         Ok(match self.find_volume(&name).await? {
-            Some(volume) if scope.is_of_other_agent(&volume.labels) => (scope.second_home(home), false),
-            found => (name, found.is_some()),
+            Some(volume) if scope.is_of_other_agent(&volume.labels) => OwnHome {
+                volume: scope.second_home(home),
+                exists: false,
+            },
+            found => OwnHome {
+                volume: name,
+                exists: found.is_some(),
+            },
         })
     }
 
@@ -66,21 +81,12 @@ impl Backend {
         let scope = self.require_scope()?;
         self.wait_for_engine().await?;
         self.check_fence(token).await?;
+
         let name = self.home_volume(&scope, home).await?;
         let mut removed = self.remove_deep_volume(&name).await;
         if removed.as_ref().is_err_and(is_conflict) {
             // The engine keeps a volume for as long as an ended container refers to it.
-            for container in self.list_containers(&scope, None).await? {
-                let has_ended = matches!(
-                    container.phase(),
-                    ContainerPhase::Exited(_) | ContainerPhase::Created
-                );
-                if has_ended
-                    && names::record(&container.inspected).is_some_and(|record| record.notes.home == home)
-                {
-                    self.stop(&container.session_ref(token), Duration::ZERO).await?;
-                }
-            }
+            self.remove_ended_containers(&scope, home, token).await?;
             removed = self.remove_deep_volume(&name).await;
         }
         if let Err(error) = removed
@@ -88,9 +94,31 @@ impl Backend {
         {
             return Err(engine_error(format!("cannot remove volume {name}"))(error));
         }
+
         for stamp in HomeStamp::ALL {
             let prefix = stamp_prefix(&name, stamp);
             self.remove_stamps(&prefix, &self.stamps(&prefix).await?).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes the containers of a home that have exited or were never started.
+    async fn remove_ended_containers(
+        &self,
+        scope: &Scope,
+        home: HomeId,
+        token: FencingToken,
+    ) -> Result<(), RuntimeError> {
+        for container in self.list_containers(scope, None).await? {
+            let has_ended = matches!(
+                container.phase(),
+                ContainerPhase::Exited(_) | ContainerPhase::Created
+            );
+            let uses_home =
+                names::record(&container.inspected).is_some_and(|record| record.notes.home == home);
+            if has_ended && uses_home {
+                self.stop(&container.session_ref(token), Duration::ZERO).await?;
+            }
         }
         Ok(())
     }
@@ -114,7 +142,7 @@ impl Backend {
         };
         let prefix = stamp_prefix(&volume, stamp);
         let earlier = self.stamps(&prefix).await?;
-        if earlier.last() >= Some(&value) {
+        if earlier.last().is_some_and(|highest| *highest >= value) {
             return Ok(());
         }
         self.create_volume(&format!("{prefix}{value}"), self.require_scope()?.stamp_labels())

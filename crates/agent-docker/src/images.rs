@@ -126,6 +126,11 @@ pub(crate) async fn exists(docker: &Docker, image: &ImageReference) -> Result<bo
     }
 }
 
+struct LayerProgress {
+    downloaded_bytes: u64,
+    total_bytes: u64,
+}
+
 /// Pulls an image once. The engine reports each step, so `silence_timeout` without a report means that the pull is stuck.
 async fn pull(
     docker: &Docker,
@@ -140,8 +145,7 @@ async fn pull(
         options = options.tag("latest");
     }
     let mut lines = docker.create_image(Some(options.build()), None, credentials);
-    // Downloaded and total bytes by layer.
-    let mut layers: BTreeMap<String, (u64, u64)> = BTreeMap::new();
+    let mut layers: BTreeMap<String, LayerProgress> = BTreeMap::new();
     let mut reported = None;
     while let Some(line) = timeout(silence_timeout, lines.next())
         .await
@@ -156,11 +160,16 @@ async fn pull(
         };
         if line.status.as_deref() == Some("Downloading") {
             let bytes = |n: i64| u64::try_from(n).unwrap_or_default();
-            layers.insert(layer, (bytes(current), bytes(total)));
+            layers.insert(
+                layer,
+                LayerProgress {
+                    downloaded_bytes: bytes(current),
+                    total_bytes: bytes(total),
+                },
+            );
         }
-        let (done, all) = layers
-            .values()
-            .fold((0, 0), |sum, layer| (sum.0 + layer.0, sum.1 + layer.1));
+        let done: u64 = layers.values().map(|layer| layer.downloaded_bytes).sum();
+        let all: u64 = layers.values().map(|layer| layer.total_bytes).sum();
         let percent = (done * 100)
             .checked_div(all)
             .and_then(|percent| u32::try_from(percent).ok());

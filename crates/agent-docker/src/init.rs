@@ -39,7 +39,7 @@ const LOG_LINES: &str = "5";
 
 /// Maximum size of `/etc/passwd` and `/etc/group`. Fits 100,000 users.
 const MAX_USER_FILE_BYTES: i64 = 8 << 20;
-/// Part of the error for any other file there.
+/// Part of the error for an `/etc/passwd` or `/etc/group` that is too large or not a regular file.
 pub(crate) const ODD_USER_FILE: &str = "is not a small regular file";
 /// Bits of a mode that are 0 for a regular file: `fs.ModeType` of Go.
 const GO_FILE_TYPE: u32 = 0x8f28_0000;
@@ -82,9 +82,9 @@ impl Backend {
                 Some(link) if !link.link_target.is_empty() => stat(&link.link_target).await?,
                 file => file,
             };
-            if !file
-                .is_some_and(|file| file.file_mode & GO_FILE_TYPE == 0 && file.size <= MAX_USER_FILE_BYTES)
-            {
+            let is_small_regular_file = file
+                .is_some_and(|file| file.file_mode & GO_FILE_TYPE == 0 && file.size <= MAX_USER_FILE_BYTES);
+            if !is_small_regular_file {
                 let why = format!("{path} {ODD_USER_FILE}; restart the session, or repair its image");
                 return Err(std::io::Error::other(why).into());
             }

@@ -93,7 +93,10 @@ pub fn run_internal() -> Option<ExitCode> {
     };
     match (internal.to_str()?, name.to_str()?) {
         ("internal", "gate") => Some(gate::main(first, rest)),
-        ("internal", "docker-tool") => Some(u8::from(tools::main(first.to_str()?).is_err()).into()),
+        ("internal", "docker-tool") => match tools::main(first.to_str()?) {
+            Ok(()) => Some(ExitCode::SUCCESS),
+            Err(_) => Some(ExitCode::FAILURE),
+        },
         _ => None,
     }
 }

@@ -49,10 +49,14 @@ fn parts(docker: &Docker, container: &str, request: &LogRequest) -> LogParts {
         .tail(&tail)
         .build();
     let followed_since = request.follow.then(LogTime::now);
-    let mut last_lines = [LastLine::default(), LastLine::default()];
+    let mut last_of_stdout = LastLine::default();
+    let mut last_of_stderr = LastLine::default();
     let parts = docker.logs(container, Some(options)).map(move |output| {
         let part = output.map_err(|error| io::Error::other(message(&error)))?;
-        let last = &mut last_lines[usize::from(matches!(part, LogOutput::StdErr { .. }))];
+        let last = match part {
+            LogOutput::StdErr { .. } => &mut last_of_stderr,
+            _ => &mut last_of_stdout,
+        };
         let (time, text) = split_time(&part.into_bytes())
             .ok_or_else(|| io::Error::other("the engine sent a line without a time"))?;
         let is_repeated = followed_since.is_some_and(|since| time >= since && last.is_repeated(time, &text));
@@ -99,12 +103,20 @@ impl LastLine {
     }
 }
 
+/// Part of a line that came without a line break, with its time.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IncompletePart {
+    /// Has at least [`PART_BYTES`], so the line goes on.
+    Full(LogTime),
+    /// Ends its line if any other part follows.
+    Short(LogTime),
+}
+
 /// Adds the line break that the driver `local` omits after the last part of a long line. That part is shorter than the others,
 /// and differs from an incomplete line at the exit only by the part before or after it.
 fn restore_line_ends(
     parts: impl Stream<Item = io::Result<(LogTime, Bytes)>>,
 ) -> impl Stream<Item = io::Result<(LogTime, Bytes)>> {
-    // Time of the previous part if it was incomplete, and whether it was full.
     let mut incomplete = None;
     parts.flat_map(move |part| {
         let end = |time| Ok((time, Bytes::from("\n")));
@@ -113,16 +125,21 @@ fn restore_line_ends(
         };
         let previous = incomplete.take();
         let mut parts = Vec::new();
-        if let Some((time, false)) = previous {
+        if let Some(IncompletePart::Short(time)) = previous {
             parts.push(end(time));
         }
         let is_complete = text.ends_with(b"\n");
         let is_full = text.len() >= PART_BYTES;
         parts.push(Ok((time, text)));
-        if !is_complete && !is_full && previous == Some((time, true)) {
+        if is_complete {
+            return stream::iter(parts);
+        }
+        if is_full {
+            incomplete = Some(IncompletePart::Full(time));
+        } else if previous == Some(IncompletePart::Full(time)) {
             parts.push(end(time));
-        } else if !is_complete {
-            incomplete = Some((time, is_full));
+        } else {
+            incomplete = Some(IncompletePart::Short(time));
         }
         stream::iter(parts)
     })

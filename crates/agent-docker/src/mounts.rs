@@ -41,7 +41,8 @@ pub(crate) fn mounts(
     let session: SessionRef = spec.session_ref();
     let files = scope.volume_labels(&session, VolumePurpose::Files);
     let home_path = spec.container.home_path(&options.home_path);
-    if spec.container.mounts.len() - spec.container.other_mounts().count() > 1 {
+    let home_mounts = spec.container.mounts.len() - spec.container.other_mounts().count();
+    if home_mounts > 1 {
         return Err("the template mounts the home folder more than once".to_owned());
     }
     let mut mounts = vec![mount(

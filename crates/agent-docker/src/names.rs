@@ -130,7 +130,7 @@ impl Scope {
     /// Returns the name of the network that a user's sessions share. Those of a locked template have one of their own.
     pub(crate) fn network(&self, spec: &StartSpec) -> String {
         let owner = dns_label(&spec.home_owner(), MAX_LABEL);
-        // A label has no dot.
+        // A DNS label has no dot, so this name cannot collide with the network of another owner.
         let template = spec
             .is_locked
             .then(|| format!(".{}", dns_label(spec.template.as_str(), MAX_LABEL)));

@@ -2,12 +2,14 @@
 //! the same network. So only sessions of one user reach each other.
 //!
 //! The engine's default address pools hold about 30 networks, so the agent chooses the subnets. A network exists as long
-//! as a container refers to it, also a stopped one.
+//! as a container refers to it, also a stopped one. A start creates the network before the container, and holds a
+//! [`Reservation`] in between, so that a concurrent stop does not remove the network as unused.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Weak};
 
+use bollard::errors::Error;
 use bollard::models::{Ipam, IpamConfig, NetworkCreateRequest};
 use bollard::query_parameters::{ListContainersOptionsBuilder, ListNetworksOptionsBuilder};
 use ipnet::Ipv4Net;
@@ -27,6 +29,7 @@ const CREATE_ATTEMPTS: usize = 16;
 const MIN_ROUTE_PREFIX: u8 = 8;
 /// Option of a network with the size of its largest packet.
 const MTU: &str = "com.docker.network.driver.mtu";
+const DEFAULT_MTU: &str = "1500";
 
 /// Name of a network that this agent does not remove while the value exists.
 pub(crate) type Reservation = Arc<str>;
@@ -42,6 +45,7 @@ impl Backend {
         let mut reservations = self.network_reservations.lock().await;
         reservations.retain(|reservation| reservation.strong_count() > 0);
         reservations.push(Arc::downgrade(&name));
+
         let failed = |reason: String| RuntimeError::StartFailed {
             session: spec.session.clone(),
             reason: format!("cannot create network {name}: {reason}"),
@@ -56,28 +60,28 @@ impl Backend {
                     return Ok(name);
                 }
                 if network.name.as_deref() == Some("bridge") {
-                    // `dockerd --mtu` applies only to this network. Its default must not override `default-network-opts`.
+                    // `dockerd --mtu` applies only to the engine's default network, so copy the value from there. Skip the
+                    // default value, which would override an MTU in the engine's `default-network-opts`.
                     mtu = network
                         .options
                         .and_then(|mut options| options.remove(MTU))
-                        .filter(|mtu| mtu != "1500");
+                        .filter(|mtu| mtu != DEFAULT_MTU);
                 }
                 let ranges = network.ipam.and_then(|ipam| ipam.config).into_iter().flatten();
                 taken.extend(ranges.filter_map(|range| range.subnet?.parse::<Ipv4Net>().ok()));
             }
+
             let subnet = free_subnet(&self.options.subnet_pools, &taken).ok_or_else(|| {
                 failed("all subnets are in use or routed; extend docker-subnet-pool".to_owned())
             })?;
             taken.push(subnet);
-            // The machine would still pass packets for the subnet's previous user to these addresses.
-            let tool = Tool::Forget(Cidr(subnet.into()));
-            let forget = async { self.run_tool::<()>(&tool, "host").await?.forget(&[]).await };
-            forget.await.map_err(|error| {
+            self.flush_conntrack(subnet).await.map_err(|error| {
                 failed(format!(
                     "cannot delete old tracked connections: {}; load the kernel module nf_conntrack_netlink",
                     message(&error)
                 ))
             })?;
+
             match self
                 .docker
                 .create_network(request(scope, spec, subnet, mtu.clone()))
@@ -90,6 +94,13 @@ impl Backend {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Err(failed(last_error))
+    }
+
+    /// Deletes the tracked connections of a subnet, so that packets for its previous user do not reach the next user.
+    async fn flush_conntrack(&self, subnet: Ipv4Net) -> Result<(), Error> {
+        let tool = Tool::FlushConntrack(Cidr(subnet.into()));
+        let listed = self.run_tool::<()>(&tool, "host").await?;
+        listed.flush_except(&[]).await
     }
 
     /// Removes the networks that no container refers to. After a failure, the next call removes them.
@@ -117,6 +128,7 @@ impl Backend {
                 .into_iter()
                 .filter_map(|container| container.host_config?.network_mode),
         );
+
         for (name, id) in networks
             .into_iter()
             .filter_map(|network| network.name.zip(network.id))
@@ -124,7 +136,7 @@ impl Backend {
             if used.contains(&name) {
                 continue;
             }
-            // The reservations of a newer leader are unknown here.
+            // Stop after a takeover: this replica does not know which networks the new leader has reserved.
             self.check_fence(token).await?;
             match self.docker.remove_network(&id).await {
                 Err(error) if !is_missing(&error) => {
@@ -157,16 +169,14 @@ impl Backend {
 
 fn request(scope: &Scope, spec: &StartSpec, subnet: Ipv4Net, mtu: Option<String>) -> NetworkCreateRequest {
     // Engines before version 25 accept two networks of one name, but never two bridges of one name.
-    let bridge = ("com.docker.network.bridge.name".to_owned(), scope.bridge(spec));
+    let mut options = HashMap::from([("com.docker.network.bridge.name".to_owned(), scope.bridge(spec))]);
+    if let Some(mtu) = mtu {
+        options.insert(MTU.to_owned(), mtu);
+    }
     NetworkCreateRequest {
         name: scope.network(spec),
         driver: Some("bridge".to_owned()),
-        options: Some(
-            mtu.map(|mtu| (MTU.to_owned(), mtu))
-                .into_iter()
-                .chain([bridge])
-                .collect(),
-        ),
+        options: Some(options),
         // The engine may have IPv6 as its default, but no firewall for it.
         enable_ipv6: Some(false),
         ipam: Some(Ipam {
@@ -193,11 +203,13 @@ fn free_subnet(pools: &[Ipv4Net], taken: &[Ipv4Net]) -> Option<Ipv4Net> {
 
 /// Parses a line of `/proc/net/route`. Returns `None` for the heading and for default routes.
 fn destination(route: &str) -> Option<Ipv4Net> {
+    const DESTINATION_COLUMN: usize = 1;
+    const MASK_COLUMN: usize = 7;
     let address = |column| {
         let number = u32::from_str_radix(route.split_whitespace().nth(column)?, 16).ok()?;
         Some(Ipv4Addr::from(number.to_ne_bytes()))
     };
-    let destination = Ipv4Net::with_netmask(address(1)?, address(7)?).ok()?;
+    let destination = Ipv4Net::with_netmask(address(DESTINATION_COLUMN)?, address(MASK_COLUMN)?).ok()?;
     (destination.prefix_len() >= MIN_ROUTE_PREFIX).then_some(destination)
 }
 

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use bollard::Docker;
 use bollard::errors::Error;
-use bollard::models::{ContainerCreateBody, HostConfig};
+use bollard::models::{ContainerCreateBody, ContainerSummary, HostConfig};
 use bollard::query_parameters::{
     CreateContainerOptionsBuilder, CreateImageOptionsBuilder, ListContainersOptionsBuilder,
     ListImagesOptionsBuilder, RemoveImageOptionsBuilder,
@@ -46,38 +46,29 @@ impl Backend {
         } else {
             let program = self.options.regent_executable.clone();
             let name = self.ensure_own_image().await?;
-            cached.insert(describe(
-                scope,
-                name,
-                &run_blocking(move || files_of(&program)).await?,
-            ))
+            let files = run_blocking(move || files_of(&program)).await?;
+            cached.insert(describe(scope, name, &files))
         };
+        self.ensure_holder(scope, image).await?;
+        Ok(image.clone())
+    }
+
+    /// Creates the holder unless the engine has it. A new holder replaces the unused holders and images of earlier executables.
+    async fn ensure_holder(&self, scope: &Scope, image: &RegentImage) -> Result<(), Error> {
         // Copying the files takes as long as a pull on a slow disk.
         let timeout = self.options.pull_timeout + CALL_TIMEOUT;
         let docker = self.docker.clone().with_timeout(timeout);
         let deadline = Instant::now() + timeout;
         loop {
             match self.docker.inspect_container(&image.holder, None).await {
+                Ok(_) => return Ok(()),
                 Err(error) if is_missing(&error) => {}
-                inspected => return inspected.map(|_| image.clone()),
+                Err(error) => return Err(error),
             }
+
+            // The image may have been removed together with the holder.
             self.ensure_own_image().await?;
-            let holder = ContainerCreateBody {
-                image: Some(image.name.to_string()),
-                cmd: Some(Tool::Hold.command()),
-                open_stdin: Some(true),
-                stop_signal: Some("SIGKILL".to_owned()),
-                volumes: Some(vec![RELAY_FOLDER.to_owned()]),
-                labels: Some([scope.relay_label()].into()),
-                host_config: Some(HostConfig {
-                    network_mode: Some("none".to_owned()),
-                    runtime: Some("runc".to_owned()),
-                    cap_drop: Some(vec!["ALL".to_owned()]),
-                    readonly_rootfs: Some(true),
-                    ..HostConfig::default()
-                }),
-                ..ContainerCreateBody::default()
-            };
+            let holder = holder_config(scope, image);
             let options = CreateContainerOptionsBuilder::new().name(&image.holder).build();
             match self.create(&docker, Some(options), holder).await {
                 Ok(created) => {
@@ -87,8 +78,8 @@ impl Backend {
                             "failed to remove an older relay; keeping it"
                         );
                     }
-                    remove_older(&self.docker, image.name.as_str()).await;
-                    return Ok(image.clone());
+                    remove_older_images(&self.docker, image.name.as_str()).await;
+                    return Ok(());
                 }
                 // Another replica is creating the holder.
                 Err(error) if is_conflict(&error) && Instant::now() < deadline => {
@@ -115,15 +106,9 @@ impl Backend {
             )
         };
         if !exists(&self.docker, name).await? {
-            import(
-                &self
-                    .docker
-                    .clone()
-                    .with_timeout(self.options.pull_timeout + CALL_TIMEOUT),
-                name,
-                program,
-            )
-            .await?;
+            let timeout = self.options.pull_timeout + CALL_TIMEOUT;
+            let docker = self.docker.clone().with_timeout(timeout);
+            import(&docker, name, program).await?;
         }
         Ok(name.clone())
     }
@@ -136,7 +121,7 @@ impl Backend {
         self.docker.inspect_container(&image.holder, None).await.is_ok()
     }
 
-    /// Starts the holder of a container's files, unless it is removed or paused.
+    /// Starts the holder of a container's files, unless the holder is removed or paused.
     pub(crate) async fn start_holder(&self, host: &HostConfig) -> Result<(), Error> {
         for source in host.volumes_from.iter().flatten() {
             match self.start_container(source.trim_end_matches(":ro")).await {
@@ -147,7 +132,8 @@ impl Backend {
         Ok(())
     }
 
-    /// Removes the agent's holders. With the id of one to `keep`, those also stay whose volume another container has mounted.
+    /// Removes the agent's holders: all of them if `keep` is `None`. Otherwise keeps the holder with that id, and every holder
+    /// whose volume is in use.
     pub(crate) async fn remove_holders(&self, scope: &Scope, keep: Option<&str>) -> Result<(), Error> {
         let (label, value) = scope.relay_label();
         let filters = HashMap::from([
@@ -158,27 +144,63 @@ impl Backend {
         let options = ListContainersOptionsBuilder::new().all(true).filters(&filters);
         let holders = self.docker.list_containers(Some(options.build())).await?;
         for holder in holders.into_iter().filter(|holder| holder.id.as_deref() != keep) {
-            let volumes = holder.mounts.into_iter().flatten().filter_map(|mount| mount.name);
-            let filters = HashMap::from([("volume", volumes.collect::<Vec<_>>())]);
-            let options = ListContainersOptionsBuilder::new().all(true).filters(&filters);
-            if keep.is_none() || self.docker.list_containers(Some(options.build())).await?.len() <= 1 {
-                self.remove_by_force(&holder.id.unwrap_or_default()).await?;
+            if keep.is_some() && self.is_holder_in_use(&holder).await? {
+                continue;
             }
+            self.remove_by_force(&holder.id.unwrap_or_default()).await?;
         }
         Ok(())
     }
+
+    /// Returns whether any container besides the holder mounts the holder's volume.
+    async fn is_holder_in_use(&self, holder: &ContainerSummary) -> Result<bool, Error> {
+        let volumes: Vec<String> = holder
+            .mounts
+            .iter()
+            .flatten()
+            .filter_map(|mount| mount.name.clone())
+            .collect();
+        let filters = HashMap::from([("volume", volumes)]);
+        let options = ListContainersOptionsBuilder::new().all(true).filters(&filters);
+        let containers = self.docker.list_containers(Some(options.build())).await?;
+        Ok(containers.len() > 1)
+    }
 }
 
-fn describe(scope: &Scope, name: ImageReference, files: &Files) -> RegentImage {
-    let mut paths = files.iter().map(|(_, path)| in_relay_folder(path));
-    let linker = paths.find(|path| path.starts_with(&format!("{RELAY_FOLDER}/ld-")));
-    // The image of a session may have another dynamic linker, or none. A static executable needs none.
-    let linker = linker.map(|linker| [linker, "--library-path".to_owned(), RELAY_FOLDER.to_owned()]);
-    let regent = in_relay_folder(Path::new(REGENT_PATH));
+fn holder_config(scope: &Scope, image: &RegentImage) -> ContainerCreateBody {
+    ContainerCreateBody {
+        image: Some(image.name.to_string()),
+        cmd: Some(Tool::Hold.command()),
+        open_stdin: Some(true),
+        stop_signal: Some("SIGKILL".to_owned()),
+        volumes: Some(vec![RELAY_FOLDER.to_owned()]),
+        labels: Some([scope.relay_label()].into()),
+        host_config: Some(HostConfig {
+            network_mode: Some("none".to_owned()),
+            runtime: Some("runc".to_owned()),
+            cap_drop: Some(vec!["ALL".to_owned()]),
+            readonly_rootfs: Some(true),
+            ..HostConfig::default()
+        }),
+        ..ContainerCreateBody::default()
+    }
+}
+
+fn describe(scope: &Scope, name: ImageReference, files: &[ImageFile]) -> RegentImage {
+    // Run a dynamically linked executable through its own linker: the image of a session may have a different linker, or none.
+    let mut command = Vec::new();
+    let mut paths = files.iter().map(|file| in_relay_folder(&file.in_image));
+    if let Some(linker) = paths.find(|path| path.starts_with(&format!("{RELAY_FOLDER}/ld-"))) {
+        command.extend([linker, "--library-path".to_owned(), RELAY_FOLDER.to_owned()]);
+    }
+    command.push(in_relay_folder(Path::new(REGENT_PATH)));
+
+    let tag = &name.as_str()[REPOSITORY.len() + 1..];
+    let holder = scope.relay_holder(tag);
     RegentImage {
-        holder: scope.relay_holder(&name.as_str()[REPOSITORY.len() + 1..]),
         name,
-        command: linker.into_iter().flatten().chain([regent]).collect(),
+        holder,
+        command,
     }
 }
 
@@ -212,7 +234,7 @@ async fn import(docker: &Docker, image: &ImageReference, program: PathBuf) -> Re
 }
 
 /// Removes images of earlier executables unless a container uses them.
-async fn remove_older(docker: &Docker, image: &str) {
+async fn remove_older_images(docker: &Docker, image: &str) {
     let filters = HashMap::from([("reference".to_owned(), vec![REPOSITORY.to_owned()])]);
     let options = ListImagesOptionsBuilder::new().filters(&filters).build();
     let listed = docker.list_images(Some(options)).await.unwrap_or_default();
@@ -232,28 +254,39 @@ async fn remove_older(docker: &Docker, image: &str) {
     }
 }
 
-/// Files of the image: path on this host and path in the image.
-type Files = Vec<(PathBuf, PathBuf)>;
+/// Paths of a file that is copied into the image.
+struct ImageFile {
+    on_host: PathBuf,
+    in_image: PathBuf,
+}
 
 /// Returns the executable and the shared libraries that this process has loaded.
-fn files_of(program: &Path) -> std::io::Result<Files> {
+fn files_of(program: &Path) -> std::io::Result<Vec<ImageFile>> {
     let maps = std::fs::read_to_string("/proc/self/maps")?;
-    let mut files: Files = libraries(&maps).map(|path| (path.clone(), path)).collect();
-    files.push((program.to_owned(), PathBuf::from(REGENT_PATH)));
+    let mut files: Vec<_> = libraries(&maps)
+        .map(|path| ImageFile {
+            on_host: path.clone(),
+            in_image: path,
+        })
+        .collect();
+    files.push(ImageFile {
+        on_host: program.to_owned(),
+        in_image: PathBuf::from(REGENT_PATH),
+    });
     Ok(files)
 }
 
-/// Returns a hash of the files' versions as the image tag. Reads only their start, because the first session waits for it.
-fn tag_of(files: &Files) -> std::io::Result<String> {
+/// Returns a hash of the files' versions as the image tag. Reads only their start, because the first session waits for the tag.
+fn tag_of(files: &[ImageFile]) -> std::io::Result<String> {
     let mut hash = Sha256::new();
-    for (from, to) in files {
-        let file = std::fs::File::open(from)?;
+    for ImageFile { on_host, in_image } in files {
+        let file = std::fs::File::open(on_host)?;
         let metadata = file.metadata()?;
         let mut start = Vec::new();
         file.take(HEADER_BYTES).read_to_end(&mut start)?;
         hash.update(format!(
             "{} {} {}",
-            to.display(),
+            in_image.display(),
             metadata.len(),
             metadata.mtime()
         ));
@@ -266,25 +299,32 @@ fn tag_of(files: &Files) -> std::io::Result<String> {
 }
 
 /// Writes the root file system of the image to a temporary tar file, which is deleted when its handle is closed.
-fn archive(files: &Files) -> std::io::Result<std::fs::File> {
+fn archive(files: &[ImageFile]) -> std::io::Result<std::fs::File> {
     let mut tar = tar::Builder::new(tempfile::tempfile()?);
     let relative = |path: &Path| path.strip_prefix("/").unwrap_or(path).to_owned();
     let mut folder = header(tar::EntryType::Directory, 0o755);
     tar.append_data(&mut folder, relative(Path::new(RELAY_FOLDER)), std::io::empty())?;
-    for (from, to) in files {
-        let mut file = std::fs::File::open(from)?;
+    for ImageFile { on_host, in_image } in files {
+        let mut file = std::fs::File::open(on_host)?;
         let mut link = header(tar::EntryType::Link, 0o755);
         let mut header = header(tar::EntryType::Regular, 0o755);
         header.set_size(file.metadata()?.len());
-        tar.append_data(&mut header, relative(to), &mut file)?;
-        tar.append_link(&mut link, relative(Path::new(&in_relay_folder(to))), relative(to))?;
+        tar.append_data(&mut header, relative(in_image), &mut file)?;
+        // The engine fills the holder's volume from the relay folder, so each file has a hard link there.
+        tar.append_link(
+            &mut link,
+            relative(Path::new(&in_relay_folder(in_image))),
+            relative(in_image),
+        )?;
     }
+
     // The executable refers to its dynamic linker by a fixed path, usually below /lib64. On the host, that path can be
     // a link to the copied file.
     for (link, target) in linker_links(files) {
         let mut header = header(tar::EntryType::Symlink, 0o777);
         tar.append_link(&mut header, relative(&link), &target)?;
     }
+
     for folder in ["tmp", "config"] {
         tar.append_data(
             &mut header(tar::EntryType::Directory, 0o1777),
@@ -322,17 +362,17 @@ fn libraries(maps: &str) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Returns links from the dynamic linker's standard paths to the path from which it was loaded.
-fn linker_links(files: &[(PathBuf, PathBuf)]) -> Vec<(PathBuf, PathBuf)> {
+fn linker_links(files: &[ImageFile]) -> Vec<(PathBuf, PathBuf)> {
     let standard = ["/lib64/ld-linux-x86-64.so.2", "/lib/ld-linux-aarch64.so.1"];
     standard
         .into_iter()
         .map(PathBuf::from)
-        .filter(|link| !files.iter().any(|(_, to)| to == link))
+        .filter(|link| !files.iter().any(|file| file.in_image == *link))
         .filter_map(|link| link.canonicalize().ok().map(|target| (link, target)))
         .filter(|(_, target)| {
             files
                 .iter()
-                .any(|(from, _)| from.canonicalize().ok().as_ref() == Some(target))
+                .any(|file| file.on_host.canonicalize().ok().as_ref() == Some(target))
         })
         .collect()
 }

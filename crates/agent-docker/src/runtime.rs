@@ -244,9 +244,11 @@ impl Runtime for DockerRuntime {
                 .backend
                 .list_containers(&self.backend.require_scope()?, None)
                 .await?;
-            // A new agent with this id needs the same helpers, and may have another fence.
+            // A new agent with this id needs the same helpers, and may use another fence file. So also check the tokens of the
+            // containers.
             FenceError::check(token, containers.iter().map(|container| container.identity.token))?;
-            // `list` omits unfinished starts.
+
+            // Remove unfinished starts. The caller cannot know them, because `list` omits them.
             for container in containers {
                 if container.phase() == ContainerPhase::Created {
                     self.backend
@@ -255,7 +257,8 @@ impl Runtime for DockerRuntime {
                 }
             }
             self.backend.try_remove_unused_networks(token).await?;
-            // Otherwise the next check would start the keeper of the rule again.
+
+            // Turn separation off before removing the helpers, so that the next check does not start `Tool::Separate` again.
             *self.backend.separation.lock().await = Separation::default();
             let helpers = self.backend.helper_containers(None).await;
             for id in helpers.map_err(engine_error("cannot list the helpers"))? {
@@ -361,6 +364,7 @@ impl Runtime for DockerRuntime {
             let record = crate::names::record(&container.await?.inspected);
             // The executable of the relay needs nothing from the image. The engine's archive calls would act as root.
             let mut command = record.and_then(|record| record.relay).unwrap_or_default();
+            // Replace the subcommand `relay`, which is the last word.
             command.pop().ok_or_else(|| RuntimeError::WrongState {
                 session: session.clone(),
                 action: "copy files of",
@@ -404,11 +408,8 @@ impl Runtime for DockerRuntime {
 impl HomeAccess for DockerRuntime {
     fn has_home(&self, home: HomeId) -> BoxFuture<'_, Result<bool, RuntimeError>> {
         Box::pin(async move {
-            Ok(self
-                .backend
-                .own_home(&self.backend.require_scope()?, home)
-                .await?
-                .1)
+            let scope = self.backend.require_scope()?;
+            Ok(self.backend.own_home(&scope, home).await?.exists)
         })
     }
 

@@ -8,6 +8,7 @@ use regent_stream::BoxedDuplex;
 use crate::backend::Backend;
 use crate::error::engine_error;
 use crate::helper_containers::{HelperContainer, HelperVolume, VOLUME_PATH};
+use crate::homes::OwnHome;
 
 /// Weight of a background helper. A session has 1024.
 const BACKGROUND_SHARES: i64 = 335;
@@ -18,7 +19,7 @@ impl Backend {
     pub(crate) async fn start_helper(&self, spec: HelperSpec) -> Result<BoxedDuplex, RuntimeError> {
         let scope = self.require_scope()?;
         let home = spec.home.home_id;
-        let (volume, exists) = self.own_home(&scope, home).await?;
+        let OwnHome { volume, exists } = self.own_home(&scope, home).await?;
         match spec.access {
             Access::Write if !exists => self.create_volume(&volume, scope.home_labels(&spec.home)).await?,
             // The engine would create an empty volume.

@@ -16,8 +16,7 @@ use regent_types::cidr::Cidr;
 use regent_types::image::ImageReference;
 use regent_types::template::{ManifestPort, Network};
 
-use crate::backend::EngineInfo;
-use crate::backend::RegentImage;
+use crate::backend::{EngineInfo, HardLimits, RegentImage};
 use crate::mounts::{Volumes, mounts};
 use crate::names::{ContainerRecord, Scope};
 use crate::options::DockerOptions;
@@ -73,7 +72,6 @@ pub(crate) fn plan(
         is_exclusive: spec.exclusive.is_some(),
         allowed_networks: needs_filter(spec).then(|| spec.allowed_networks.clone()),
     };
-    let command = command(spec);
     let network = match spec.network {
         Network::Public | Network::Outbound => scope.network(spec),
         Network::None => "none".to_owned(),
@@ -85,13 +83,8 @@ pub(crate) fn plan(
         env: Some(env),
         stop_timeout: Some(spec.grace().as_secs().cast_signed()),
         // Without a command, the image's entry point runs with the template's arguments.
-        entrypoint: command.first().map(|program| vec![program.clone()]),
-        cmd: Some(if command.is_empty() {
-            spec.args.clone()
-        } else {
-            command[1..].to_vec()
-        })
-        .filter(|cmd| !cmd.is_empty()),
+        entrypoint: (!spec.command.is_empty()).then(|| vec![spec.command.clone()]),
+        cmd: (!spec.args.is_empty()).then(|| spec.args.clone()),
         labels: Some(scope.container_labels(spec, &record)),
         host_config: Some(host_config(options, engine_info, spec, &network, mounts, regent)?),
         networking_config: Some(NetworkingConfig {
@@ -99,7 +92,9 @@ pub(crate) fn plan(
         }),
         ..ContainerCreateBody::default()
     };
-    if let Some(host) = container.host_config.as_ref().filter(|_| needs_filter(spec)) {
+    if needs_filter(spec)
+        && let Some(host) = &container.host_config
+    {
         check_filter(engine_info, host)?;
     }
     Ok(ContainerPlan { volumes, container })
@@ -130,15 +125,15 @@ pub(crate) fn take_command(
     container: &mut ContainerCreateBody,
     image: ImageConfig,
 ) -> Result<Vec<String>, String> {
-    // As in the engine, another entry point also discards the image's arguments.
-    let words = match container.entrypoint.take() {
-        Some(entrypoint) => [Some(entrypoint), container.cmd.take()],
-        None => [
-            image.entrypoint.filter(|words| *words != [""]),
-            container.cmd.take().or(image.cmd),
-        ],
-    };
-    let words: Vec<String> = words.into_iter().flatten().flatten().collect();
+    let mut entrypoint = container.entrypoint.take();
+    let mut arguments = container.cmd.take();
+    // As in the engine, the image's arguments apply only together with the image's entry point.
+    if entrypoint.is_none() {
+        entrypoint = image.entrypoint.filter(|words| *words != [""]);
+        arguments = arguments.or(image.cmd);
+    }
+    let mut words = entrypoint.unwrap_or_default();
+    words.extend(arguments.unwrap_or_default());
     if words.is_empty() {
         return Err("neither the template nor its image has a command".to_owned());
     }
@@ -151,16 +146,6 @@ fn endpoint(spec: &StartSpec) -> EndpointSettings {
         aliases: (spec.network != Network::None).then(|| vec![spec.hostname()]),
         ..EndpointSettings::default()
     }
-}
-
-/// Returns the program and its arguments, or nothing if the template names no program.
-fn command(spec: &StartSpec) -> Vec<String> {
-    if spec.command.is_empty() {
-        return Vec::new();
-    }
-    std::iter::once(spec.command.clone())
-        .chain(spec.args.iter().cloned())
-        .collect()
 }
 
 fn host_config(
@@ -201,7 +186,7 @@ fn host_config(
         shm_size: spec.shm_bytes().map(signed),
         oom_score_adj: Some(regent_runtime::OOM_SCORE_ADJ),
         pids_limit: Some(i64::from(options.pids_limit)),
-        // The control plane decides whether to start another start after an exit. A restart by the engine would
+        // The control plane decides whether to start the session again after an exit. A restart by the engine would
         // hide the exit, and the container could then run beside the next start.
         restart_policy: Some(RestartPolicy {
             name: Some(RestartPolicyNameEnum::NO),
@@ -222,14 +207,17 @@ fn host_config(
 
 /// Returns limits below the engine's defaults, which an engine without root cannot raise.
 ///
-/// The kernel counts signals and message queues for each Unix user, across containers. So the rest is a reserve for the
-/// machine's own programs, and for the timers of watchdogs.
-pub(crate) fn ulimits(spec: &StartSpec, [files, signals, queues]: [Option<i64>; 3]) -> Vec<ResourcesUlimits> {
+/// The kernel counts signals and message queues for each Unix user, across containers. So a session gets only a share, and
+/// the rest is a reserve for the machine's own programs, and for the timers of watchdogs.
+pub(crate) fn ulimits(spec: &StartSpec, defaults: HardLimits) -> Vec<ResourcesUlimits> {
     let quarters = if spec.exclusive.is_some() { 3 } else { 2 };
     let limits = [
-        ("nofile", files.map(|all| all.min(MAX_FILES))),
-        ("sigpending", signals.map(|all| all / 4 * quarters)),
-        ("msgqueue", queues.map(|all| all / 2)),
+        ("nofile", defaults.open_files.map(|all| all.min(MAX_FILES))),
+        (
+            "sigpending",
+            defaults.queued_signals.map(|all| all / 4 * quarters),
+        ),
+        ("msgqueue", defaults.message_queue_bytes.map(|all| all / 2)),
         // The machine would store the dumps, outside of the session's limits.
         ("core", Some(0)),
     ];

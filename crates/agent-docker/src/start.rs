@@ -6,14 +6,16 @@
 
 use std::time::Duration;
 
+use bollard::models::ContainerCreateBody;
 use bollard::query_parameters::{CreateContainerOptionsBuilder, InspectImageOptions};
 use regent_runtime::{FULL_GRACE, HibernateMode, Observed, RuntimeError, SessionRef, StartSpec};
+use regent_types::image::ImageReference;
 use regent_types::problem::quoted;
 use regent_types::template::Network;
 use tokio::time::Instant;
 
-use crate::backend::{Backend, POLL_INTERVAL};
-use crate::containers::ContainerPhase;
+use crate::backend::{Backend, POLL_INTERVAL, RegentImage};
+use crate::containers::{ContainerPhase, SessionContainer};
 use crate::error::{engine_error, is_conflict, is_missing, message, status};
 use crate::exclusive::add_watchdog;
 use crate::gate;
@@ -23,7 +25,7 @@ use crate::stop::reject_stale_start;
 use crate::tools::Tool;
 use crate::volumes::NO_FORCE;
 
-/// Timeout for a concurrent start of the same start. The engine reserves the name of a new container before it
+/// Timeout for a concurrent call to create the same container. The engine reserves the name of a new container before it
 /// lists the container.
 const CONCURRENT_START_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -35,6 +37,7 @@ impl Backend {
         if spec.network != Network::None {
             self.require_separation().await?;
         }
+
         let mut deadline = None;
         loop {
             let mut containers = self.list_containers(&scope, Some(&spec.session)).await?;
@@ -44,22 +47,9 @@ impl Backend {
                 .position(|container| container.identity.start_id == spec.start_id)
             {
                 let container = containers.swap_remove(index);
-                return match container.phase() {
-                    ContainerPhase::Created => self.run_container(&scope, spec, &container.id).await,
-                    ContainerPhase::Removing => {
-                        Err(start_failed(spec, "its container is being removed".to_owned()))
-                    }
-                    ContainerPhase::Running => {
-                        self.open_gate(&container.id)
-                            .await
-                            .map_err(|error| start_failed(spec, message(&error)))?;
-                        Ok(self.observe(&self.container(&spec.session, spec.start_id).await?))
-                    }
-                    ContainerPhase::Paused | ContainerPhase::Hibernated | ContainerPhase::Exited(_) => {
-                        Ok(self.observe(&container))
-                    }
-                };
+                return self.complete_start(&scope, spec, &container).await;
             }
+
             // Only older starts can be left, possibly partly removed.
             let is_older = |start_id| start_id < spec.start_id;
             self.remove_session(&scope, &spec.session, is_older, FULL_GRACE)
@@ -67,7 +57,9 @@ impl Backend {
             if let Some(id) = Box::pin(self.create_container(&scope, spec)).await? {
                 return self.run_container(&scope, spec, &id).await;
             }
-            // Counts from the first conflict, because the pull before it can take longer.
+
+            // The name is taken, so wait until the engine lists that container. The timeout counts from the first conflict,
+            // because the pull before it can take longer than the timeout.
             if Instant::now() >= *deadline.get_or_insert(Instant::now() + CONCURRENT_START_TIMEOUT) {
                 return Err(start_failed(
                     spec,
@@ -78,16 +70,35 @@ impl Backend {
         }
     }
 
+    /// Completes a start whose container exists, because an earlier call or another replica has created it.
+    async fn complete_start(
+        &self,
+        scope: &Scope,
+        spec: &StartSpec,
+        container: &SessionContainer,
+    ) -> Result<Observed, RuntimeError> {
+        match container.phase() {
+            ContainerPhase::Created => self.run_container(scope, spec, &container.id).await,
+            ContainerPhase::Removing => Err(start_failed(spec, "its container is being removed".to_owned())),
+            ContainerPhase::Running => {
+                self.open_gate(&container.id)
+                    .await
+                    .map_err(|error| start_failed(spec, message(&error)))?;
+                Ok(self.observe(&self.container(&spec.session, spec.start_id).await?))
+            }
+            ContainerPhase::Paused | ContainerPhase::Hibernated | ContainerPhase::Exited(_) => {
+                Ok(self.observe(container))
+            }
+        }
+    }
+
     /// Creates the container and its volumes. Returns `None` if a container of the same name exists.
     async fn create_container(
         &self,
         scope: &Scope,
         spec: &StartSpec,
     ) -> Result<Option<String>, RuntimeError> {
-        let bad_spec = |reason: String| RuntimeError::InvalidSpec {
-            session: spec.session.clone(),
-            reason,
-        };
+        let bad_spec = |reason| invalid_spec(spec, reason);
         let runs_regent = spec.image.is_none() && spec.command == "regent";
         let image = match &spec.image {
             // The node checks this too, but not in templates that an older version has stored.
@@ -103,6 +114,7 @@ impl Backend {
                 ));
             }
         };
+
         let regent = self.ensure_regent_image(scope).await.map_err(|error| {
             start_failed(
                 spec,
@@ -120,40 +132,22 @@ impl Backend {
         } else {
             self.pull_image(spec, image).await?;
         }
-        let init = self.needs_init(&plan.container).await;
-        if runs_regent && !init {
+
+        let needs_init = self.needs_init(&plan.container).await;
+        if runs_regent && !needs_init {
             // As process 1 without an init, the program would ignore SIGTERM.
             plan.container.stop_signal = Some("SIGKILL".to_owned());
         }
-        let read = async || self.run_tool(&Tool::Limits, "none").await.map(|tool| tool.value);
-        let limits = self.default_limits.get_or_try_init(read).await;
+        let read_limits = async || self.run_tool(&Tool::Limits, "none").await.map(|tool| tool.value);
+        let limits = self.default_limits.get_or_try_init(read_limits).await;
         let limits = limits.map_err(|error| start_failed(spec, message(&error)))?;
         if let Some(host) = &mut plan.container.host_config {
             host.ulimits = Some(spec::ulimits(spec, *limits));
-            host.init = Some(init);
+            host.init = Some(needs_init);
         }
-        let inspected = self
-            .docker
-            .inspect_image(image.as_str(), None::<InspectImageOptions>)
-            .await;
-        let inspected = inspected.map_err(|error| start_failed(spec, message(&error)))?;
-        let defaults = inspected.config.unwrap_or_default();
-        if let Some(exclusive) = spec.exclusive {
-            add_watchdog(
-                &mut plan.container,
-                exclusive,
-                (&spec.session, spec.start_id),
-                defaults.clone(),
-                &self.engine_info,
-                &regent,
-            )
-            .map_err(bad_spec)?;
-        }
-        if spec::needs_filter(spec) {
-            let gate = gate::command(&regent, defaults.env.iter().chain(&plan.container.env).flatten());
-            plan.container.cmd = Some(spec::take_command(&mut plan.container, defaults).map_err(bad_spec)?);
-            plan.container.entrypoint = Some(gate);
-        }
+        self.wrap_program(&mut plan.container, spec, image, &regent)
+            .await?;
+
         // Another leader may have taken over during the pull. It uses the same volume names, so `roll_back` also checks
         // the fence before it removes anything.
         self.check_fence(spec.token).await?;
@@ -164,6 +158,42 @@ impl Backend {
         created
     }
 
+    /// Puts the watchdog in front of the program, and the gate in front of both, as far as the session needs them.
+    async fn wrap_program(
+        &self,
+        container: &mut ContainerCreateBody,
+        spec: &StartSpec,
+        image: &ImageReference,
+        regent: &RegentImage,
+    ) -> Result<(), RuntimeError> {
+        let inspected = self
+            .docker
+            .inspect_image(image.as_str(), None::<InspectImageOptions>)
+            .await;
+        let inspected = inspected.map_err(|error| start_failed(spec, message(&error)))?;
+        let defaults = inspected.config.unwrap_or_default();
+
+        let bad_spec = |reason| invalid_spec(spec, reason);
+        if let Some(exclusive) = spec.exclusive {
+            add_watchdog(
+                container,
+                exclusive,
+                (&spec.session, spec.start_id),
+                defaults.clone(),
+                &self.engine_info,
+                regent,
+            )
+            .map_err(bad_spec)?;
+        }
+        if spec::needs_filter(spec) {
+            let gate = gate::command(regent, defaults.env.iter().chain(&container.env).flatten());
+            container.cmd = Some(spec::take_command(container, defaults).map_err(bad_spec)?);
+            container.entrypoint = Some(gate);
+        }
+        Ok(())
+    }
+
+    /// Creates the network, the volumes and the container. Returns `None` if a container of the same name exists.
     async fn create_planned(
         &self,
         scope: &Scope,
@@ -174,23 +204,28 @@ impl Backend {
             Network::Public | Network::Outbound => Some(self.reserve_network(scope, spec).await?),
             Network::None => None,
         };
-        let planned = Some(scope.home(spec.home.id));
+
+        // The plan has the usual name of the home. A home that has moved between agents of this engine has another name.
+        let planned_home = Some(scope.home(spec.home.id));
         let home = self.ensure_home(scope, spec).await?;
         let mounts = plan
             .container
             .host_config
             .iter_mut()
             .flat_map(|host| host.mounts.iter_mut().flatten());
-        for mount in mounts.filter(|mount| mount.source == planned) {
+        for mount in mounts.filter(|mount| mount.source == planned_home) {
             mount.source = Some(home.clone());
         }
+
         for (name, labels) in plan.volumes {
             self.create_volume(&name, labels).await?;
         }
         if spec.hibernate != Some(HibernateMode::Pause) {
+            // A stopped container can be pruned. Store the request, so that a wake can create the container again.
             let name = scope.volume(&spec.session, spec.start_id, VolumePurpose::Spec.as_str());
             self.create_volume(&name, scope.spec_labels(spec)).await?;
         }
+
         let name = scope.container(&spec.session, spec.start_id);
         let options = CreateContainerOptionsBuilder::new().name(&name).build();
         match self.create(&self.docker, Some(options), plan.container).await {
@@ -199,12 +234,9 @@ impl Backend {
                 tracing::info!(%name, error = message(&error), "another start already created the container");
                 Ok(None)
             }
-            // The holder can be removed during a pull. A retry creates it again.
+            // Status 400 means an invalid template, unless the holder was removed during the pull. A retry creates a new holder.
             Err(error) if status(&error) == Some(400) && self.has_holder().await => {
-                Err(RuntimeError::InvalidSpec {
-                    session: spec.session.clone(),
-                    reason: message(&error),
-                })
+                Err(invalid_spec(spec, message(&error)))
             }
             Err(error) => Err(start_failed(spec, message(&error))),
         }
@@ -223,13 +255,16 @@ impl Backend {
             token: spec.token,
         };
         self.exits.lock().track(id, &identity);
+
         // If the program cannot be executed, the start fails, and the container's exit must not be reported as well.
         let expected_exit = self.expect_exit(&spec.session);
         let mut started = Box::pin(self.start_connected(id))
             .await
             .map_err(|error| message(&error));
+        // With an init or the gate in front of the program, the engine reports success before the program is executed.
+        let is_wrapped = self.engine_info.has_init || spec::needs_filter(spec);
         if started.is_ok()
-            && (self.engine_info.has_init || spec::needs_filter(spec))
+            && is_wrapped
             && let Some(error) = self.execution_error(id).await
         {
             started = Err(error);
@@ -238,14 +273,13 @@ impl Backend {
         if let Err(reason) = started {
             self.roll_back(scope, &spec.session_ref(), Some(id)).await;
             return Err(if is_program_unusable(&reason) {
-                RuntimeError::InvalidSpec {
-                    session: spec.session.clone(),
-                    reason,
-                }
+                invalid_spec(spec, reason)
             } else {
                 start_failed(spec, reason)
             });
         }
+
+        // The program may have run and exited while exit reports were suppressed.
         self.report_missed_exit(&spec.session).await;
         let timeout = spec
             .port
@@ -262,7 +296,7 @@ impl Backend {
     }
 
     /// Removes the container of a failed start, the volumes of its start and its network. Keeps those in use, because
-    /// they may belong to a concurrent start of the same start.
+    /// they may belong to a concurrent call with the same start id.
     async fn roll_back(&self, scope: &Scope, session: &SessionRef, container: Option<&str>) {
         let rollback = async {
             // After a takeover the start belongs to the new leader.
@@ -275,7 +309,8 @@ impl Backend {
                 }
                 self.exits.lock().untrack(&session.session, session.start_id);
             }
-            // After a failed wake of a pruned container, the session stays hibernated.
+
+            // After a failed wake of a pruned container, the session stays hibernated and needs its volumes.
             let is_wake = self
                 .is_marked_hibernated(scope, &session.session, session.start_id)
                 .await?;
@@ -312,6 +347,13 @@ fn is_program_unusable(error: &str) -> bool {
     ]
     .iter()
     .any(|text| error.contains(text))
+}
+
+fn invalid_spec(spec: &StartSpec, reason: String) -> RuntimeError {
+    RuntimeError::InvalidSpec {
+        session: spec.session.clone(),
+        reason,
+    }
 }
 
 fn start_failed(spec: &StartSpec, reason: String) -> RuntimeError {

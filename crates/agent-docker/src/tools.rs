@@ -1,7 +1,12 @@
-//! Small programs that the agent runs in containers of their own, because it may not be on the engine's machine.
+//! Small programs that act on the engine's machine. They run in containers, because the agent may be on another machine.
 //!
-//! A tool gets its task as an argument, prints one line of JSON, and exits when its input ends. The engine then removes it.
-//! Only [`Tool::Forget`] and [`Tool::Separate`] have a second step.
+//! This file has both sides: [`Backend::run_tool`] runs in the agent, and [`main`] in the container.
+//!
+//! 1. The agent starts its own executable in a container, with a [`Tool`] as JSON in an argument.
+//! 2. The tool does its task and prints the result as one line of JSON. The agent receives an [`Answer`].
+//! 3. The agent drops the answer, which closes the tool's input. The tool exits, and the engine removes the container.
+//!
+//! Only [`Tool::FlushConntrack`] and [`Tool::Separate`] exchange more lines after step 2.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -22,7 +27,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::backend::{Backend, CALL_TIMEOUT, RuleKeeper};
+use crate::backend::{Backend, CALL_TIMEOUT, HardLimits, MachineAddresses, RuleKeeper};
 use crate::helper_containers::HelperContainer;
 use crate::names::{BRIDGE_PREFIX, REGENT_PATH, RELAY_FOLDER};
 
@@ -31,24 +36,30 @@ const RULE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Tool {
-    /// Returns the networks that `network: public` closes, and the name servers.
+    /// Returns the [`MachineAddresses`].
     Addresses,
-    /// Returns the hard limits of open files, queued signals and message queues.
+    /// Returns the [`HardLimits`].
     Limits,
-    /// Installs a packet filter in a container of this network.
-    Filter(Vec<Rule>, ConnectionLimit, Cidr),
-    /// Lists the tracked connections of this subnet. [`Answer::forget`] then deletes them.
-    Forget(Cidr),
-    /// Adds the rule that separates the networks of users to the machine. If the rule disappears, adds it again and prints another line.
+    /// Installs a packet filter in the network namespace that the tool has joined.
+    Filter {
+        rules: Vec<Rule>,
+        connection_limit: ConnectionLimit,
+        /// Subnet of the user's network.
+        subnet: Cidr,
+    },
+    /// Lists the connections of this subnet that the kernel tracks. [`Answer::flush_except`] then deletes them.
+    FlushConntrack(Cidr),
+    /// Adds the rule that separates the networks of users to the machine. If the rule disappears, adds it again and prints
+    /// another line.
     Separate,
     /// Keeps the files that all sessions mount open. The kernel then grants no lease on them, which would block the next open.
     Hold,
-    /// Kills each process of the container with this id. Runs in the machine's PID namespace, where they cannot kill it first.
+    /// Kills each process of the container with this id. Runs in the machine's PID namespace, where they cannot kill the tool.
     Kill(String),
 }
 
 impl Tool {
-    /// Returns the command of its container.
+    /// Returns the command that runs this tool in the agent's own image.
     pub(crate) fn command(&self) -> Vec<String> {
         [REGENT_PATH, "internal", "docker-tool", &json!(self).to_string()]
             .map(str::to_owned)
@@ -56,7 +67,7 @@ impl Tool {
     }
 }
 
-/// A tool that has answered. It ends when this is dropped.
+/// A tool that has answered. Dropping the answer ends the tool.
 pub(crate) struct Answer<T> {
     pub(crate) value: T,
     pipe: BoxedDuplex,
@@ -68,9 +79,11 @@ impl Answer<()> {
         let disturbed = CancellationToken::new();
         let notice = disturbed.clone();
         let task = tokio::spawn(async move {
+            // The tool prints only after it has found the rule missing.
             while self.pipe.read_u8().await.is_ok() {
                 notice.cancel();
             }
+            // The tool has ended, so nothing restores the rule any more.
             notice.cancel();
         });
         RuleKeeper {
@@ -79,8 +92,8 @@ impl Answer<()> {
         }
     }
 
-    /// Deletes the connections that [`Tool::Forget`] has listed, except those of the `kept` addresses.
-    pub(crate) async fn forget(mut self, kept: &[IpAddr]) -> Result<(), Error> {
+    /// Deletes the connections that [`Tool::FlushConntrack`] has listed, except those of the `kept` addresses.
+    pub(crate) async fn flush_except(mut self, kept: &[IpAddr]) -> Result<(), Error> {
         self.pipe
             .write_all(format!("{}\n", json!(kept)).as_bytes())
             .await?;
@@ -97,7 +110,7 @@ impl Backend {
         network: &str,
     ) -> Result<Answer<T>, Error> {
         let capabilities: &[&str] = match tool {
-            Tool::Filter(..) | Tool::Forget(_) | Tool::Separate => &["NET_ADMIN"],
+            Tool::Filter { .. } | Tool::FlushConntrack(_) | Tool::Separate => &["NET_ADMIN"],
             Tool::Kill(_) => &["KILL"],
             Tool::Addresses | Tool::Limits | Tool::Hold => &[],
         };
@@ -108,7 +121,7 @@ impl Backend {
             volume: None,
             host: HostConfig {
                 network_mode: Some(network.to_owned()),
-                // An engine with `userns-remap` requires this.
+                // An engine with `userns-remap` allows the host's network only in the host's user namespace.
                 userns_mode: (network == "host").then(|| network.to_owned()),
                 // The default runtime may have a network stack of its own.
                 runtime: Some("runc".to_owned()),
@@ -127,15 +140,15 @@ async fn read_answer<T: DeserializeOwned>(pipe: &mut BoxedDuplex) -> Result<T, E
     tokio::time::timeout(CALL_TIMEOUT, BufReader::new(pipe).read_line(&mut line))
         .await
         .map_err(io::Error::other)??;
-    let value = serde_json::from_str(&line).unwrap_or(Err(
-        "a container with the agent's executable has ended early".to_owned(),
-    ));
-    Ok(value.map_err(io::Error::other)?)
+    let result: Result<T, String> = serde_json::from_str(&line)
+        .map_err(|_| io::Error::other("a container with the agent's executable has ended early"))?;
+    Ok(result.map_err(io::Error::other)?)
 }
 
 /// Main function of `regent internal docker-tool`.
 pub(crate) fn main(tool: &str) -> io::Result<()> {
-    print(answer(serde_json::from_str(tool)?))?;
+    print(run(serde_json::from_str(tool)?))?;
+    // Stay until the input ends: `Hold` and `Separate` work only while this process lives.
     io::read_to_string(io::stdin()).map(drop)
 }
 
@@ -147,25 +160,34 @@ fn print(answer: io::Result<Value>) -> io::Result<()> {
     )
 }
 
-fn answer(tool: Tool) -> io::Result<Value> {
+/// Does the task of a tool, and returns the value for the agent.
+fn run(tool: Tool) -> io::Result<Value> {
     Ok(match tool {
         Tool::Addresses => {
             let servers = firewall::name_servers(&firewall::resolver_settings());
-            let servers: Vec<Cidr> = servers.iter().map(|server| server.ip().into()).collect();
-            json!((firewall::closed_networks()?, servers))
+            serde_json::to_value(MachineAddresses {
+                closed_networks: firewall::closed_networks()?,
+                name_servers: servers.iter().map(|server| server.ip().into()).collect(),
+            })?
         }
-        Tool::Limits => json!(
-            [Resource::Nofile, Resource::Sigpending, Resource::Msgqueue].map(|kind| getrlimit(kind).maximum)
-        ),
-        Tool::Filter(rules, limit, subnet) => {
-            json!(firewall::install(&rules, Some(limit), Uplink::Bridge(subnet)).map(std::mem::forget)?)
+        Tool::Limits => serde_json::to_value(HardLimits {
+            open_files: hard_limit(Resource::Nofile)?,
+            queued_signals: hard_limit(Resource::Sigpending)?,
+            message_queue_bytes: hard_limit(Resource::Msgqueue)?,
+        })?,
+        Tool::Filter {
+            rules,
+            connection_limit,
+            subnet,
+        } => {
+            let socket = firewall::install(&rules, Some(connection_limit), Uplink::Bridge(subnet))?;
+            // Closing the socket can block for milliseconds, which would delay the answer.
+            std::mem::forget(socket);
+            Value::Null
         }
-        Tool::Forget(subnet) => {
-            let connections = TrackedConnections::of(subnet)?;
-            let mut kept = String::new();
-            print(Ok(Value::Null))?;
-            io::stdin().read_line(&mut kept)?;
-            json!(connections.forget(&serde_json::from_str::<Vec<_>>(&kept)?)?)
+        Tool::FlushConntrack(subnet) => {
+            flush_conntrack(subnet)?;
+            Value::Null
         }
         Tool::Separate => {
             firewall::separate_bridges(BRIDGE_PREFIX)?;
@@ -174,13 +196,36 @@ fn answer(tool: Tool) -> io::Result<Value> {
         }
         Tool::Hold => {
             let files = fs::read_dir(RELAY_FOLDER)?.map(|entry| fs::File::open(entry?.path()));
-            json!(files.collect::<io::Result<Vec<_>>>().map(std::mem::forget)?)
+            let open_files = files.collect::<io::Result<Vec<_>>>()?;
+            // The files must stay open until the process exits.
+            std::mem::forget(open_files);
+            Value::Null
         }
-        Tool::Kill(container) => json!(kill_processes(&container)?),
+        Tool::Kill(container) => {
+            kill_processes(&container)?;
+            Value::Null
+        }
     })
 }
 
-/// Runs until the agent no longer reads.
+fn hard_limit(resource: Resource) -> io::Result<Option<i64>> {
+    let limit = getrlimit(resource).maximum;
+    limit.map(i64::try_from).transpose().map_err(io::Error::other)
+}
+
+fn flush_conntrack(subnet: Cidr) -> io::Result<()> {
+    let connections = TrackedConnections::of(subnet)?;
+
+    // Tell the agent that the list is complete. The agent replies with the addresses whose connections stay.
+    print(Ok(Value::Null))?;
+    let mut line = String::new();
+    io::stdin().read_line(&mut line)?;
+    let kept: Vec<IpAddr> = serde_json::from_str(&line)?;
+
+    connections.forget(&kept)
+}
+
+/// Restores the rule that separates users whenever it is missing, and tells the agent. Runs until the agent no longer reads.
 fn keep_separate() -> io::Result<()> {
     loop {
         std::thread::sleep(RULE_CHECK_INTERVAL);
@@ -192,12 +237,13 @@ fn keep_separate() -> io::Result<()> {
 
 fn kill_processes(container: &str) -> io::Result<()> {
     let kill = |pid: u32| {
-        // Opened first, because the pid may be reused.
+        // Open the process before reading its cgroup, so that the signal cannot hit a later process with the same pid.
         let process = ProcessId::of(pid)?.open()?;
         let is_inside = fs::read_to_string(format!("/proc/{pid}/cgroup"))?.contains(container);
-        process
-            .filter(|_| is_inside)
-            .map_or(Ok(()), |process| process.signal(Signal::KILL))
+        match process {
+            Some(process) if is_inside => process.signal(Signal::KILL),
+            _ => Ok(()),
+        }
     };
     for entry in fs::read_dir("/proc")? {
         if let Ok(pid) = entry?.file_name().to_string_lossy().parse() {

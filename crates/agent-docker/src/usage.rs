@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bollard::models::{ContainerCpuStats, ContainerInspectResponse, ContainerStatsResponse};
-use bollard::query_parameters::{InspectContainerOptionsBuilder, StatsOptionsBuilder, TopOptionsBuilder};
+use bollard::query_parameters::{
+    InspectContainerOptions, InspectContainerOptionsBuilder, StatsOptionsBuilder, TopOptionsBuilder,
+};
 use futures::TryStreamExt as _;
 use regent_linux::usage;
 use regent_runtime::disk::{self, DiskSpace, DiskTarget, DiskUsage};
@@ -52,59 +54,65 @@ impl Backend {
         let scope = self.require_scope()?;
         let home = self.home_volume(&scope, target.home).await?;
         let container = scope.container(&target.session, target.start_id);
-        let inspect = async |size| {
-            let options = InspectContainerOptionsBuilder::new().size(size).build();
-            match self.docker.inspect_container(&container, Some(options)).await {
-                Err(error) if is_missing(&error) => Ok(ContainerInspectResponse::default()),
-                inspected => inspected.map_err(engine_error("cannot measure the container")),
-            }
-        };
-        let inspected = inspect(false).await?;
+        let without_size = InspectContainerOptionsBuilder::new().size(false).build();
+        let inspected = self.inspect_or_default(&container, without_size).await?;
         let volume = self.docker.inspect_volume(&home).await;
-        let folder = PathBuf::from(
-            volume
-                .map_err(engine_error("cannot inspect the home"))?
-                .mountpoint,
-        );
+        let volume = volume.map_err(engine_error("cannot inspect the home"))?;
+        let home_folder = PathBuf::from(volume.mountpoint);
+
+        // Only writable volumes count. Both ways to measure expect the home first.
         let mut volumes = inspected.mounts.unwrap_or_default();
         volumes.retain(|mount| {
-            mount.name.as_ref().is_some_and(|name| !name.is_empty()) && mount.rw == Some(true)
+            let is_volume = mount.name.as_ref().is_some_and(|name| !name.is_empty());
+            is_volume && mount.rw == Some(true)
         });
         volumes.sort_by_key(|mount| mount.name.as_ref() != Some(&home));
-        // A volume of another driver may not be mounted without its container.
-        let is_readable =
-            folder.starts_with(&self.engine_info.root) && tokio::fs::read_dir(&folder).await.is_ok();
-        let layer = inspected
-            .graph_driver
-            .and_then(|mut driver| driver.data.remove("UpperDir"))
-            .filter(|_| is_readable);
+
+        // A volume outside of the engine's folder has another driver, which may mount it only for a container.
+        let is_readable = home_folder.starts_with(&self.engine_info.root)
+            && tokio::fs::read_dir(&home_folder).await.is_ok();
         let mut usage = if is_readable {
-            let others = volumes
-                .into_iter()
-                .skip(1)
-                .filter_map(|mount| mount.source)
-                .chain(layer.clone());
-            disk::measure(
-                &std::iter::once(folder)
-                    .chain(others.map(PathBuf::from))
-                    .collect::<Vec<_>>(),
-            )
-            .await?
+            let mut folders = vec![home_folder];
+            folders.extend(
+                volumes
+                    .into_iter()
+                    .skip(1)
+                    .filter_map(|mount| mount.source.map(PathBuf::from)),
+            );
+            let layer = inspected
+                .graph_driver
+                .and_then(|mut driver| driver.data.remove("UpperDir"));
+            if let Some(layer) = layer {
+                folders.push(PathBuf::from(layer));
+                return disk::measure(&folders).await;
+            }
+            disk::measure(&folders).await?
         } else {
             let folders = volumes
                 .into_iter()
                 .filter_map(|mount| mount.destination.map(PathBuf::from));
             disk::measure_inside(runtime, target, &folders.collect::<Vec<_>>()).await?
         };
-        // The engine's figure has no inodes, and counts the holes of sparse files.
-        if layer.is_none() {
-            let bytes = inspect(true)
-                .await?
-                .size_rw
-                .and_then(|bytes| u64::try_from(bytes).ok());
-            usage.total.bytes = usage.total.bytes.saturating_add(bytes.unwrap_or_default());
-        }
+
+        // The agent cannot measure the writable layer itself, so ask the engine. This is only the fallback, because the engine's
+        // figure has no inodes and counts the holes of sparse files.
+        let with_size = InspectContainerOptionsBuilder::new().size(true).build();
+        let layer_bytes = self.inspect_or_default(&container, with_size).await?.size_rw;
+        let layer_bytes = layer_bytes.and_then(|bytes| u64::try_from(bytes).ok());
+        usage.total.bytes = usage.total.bytes.saturating_add(layer_bytes.unwrap_or_default());
         Ok(usage)
+    }
+
+    /// Inspects a container. Returns an empty description for a missing container, whose home may still exist.
+    async fn inspect_or_default(
+        &self,
+        container: &str,
+        options: InspectContainerOptions,
+    ) -> Result<ContainerInspectResponse, RuntimeError> {
+        match self.docker.inspect_container(container, Some(options)).await {
+            Err(error) if is_missing(&error) => Ok(ContainerInspectResponse::default()),
+            inspected => inspected.map_err(engine_error("cannot measure the container")),
+        }
     }
 
     /// Returns the space of the engine's disk, if the engine is on this machine.
@@ -112,20 +120,19 @@ impl Backend {
         if self.engine_info.socket.is_none() {
             return Vec::new();
         }
+        let mut candidates = vec![self.engine_info.root.clone()];
         // An agent in a container does not see the engine's folder, but its own root is on that disk.
-        let own_root = Path::new("/.dockerenv").exists().then(|| PathBuf::from("/"));
-        let mut spaces = disk::space_of(
-            std::iter::once(self.engine_info.root.clone())
-                .chain(own_root)
-                .collect(),
-        )
-        .await;
+        if Path::new("/.dockerenv").exists() {
+            candidates.push(PathBuf::from("/"));
+        }
+        // The first readable candidate counts.
+        let mut spaces = disk::space_of(candidates).await;
         spaces.truncate(1);
         spaces
     }
 }
 
-/// `processes` is `None` if the engine has no `ps`. Threads then count, too.
+/// Converts the engine's statistics. `processes` is `None` if the engine has no `ps`; the count then includes threads.
 fn convert(stats: ContainerStatsResponse, processes: Option<u64>) -> Option<SessionUsage> {
     let now = stats.cpu_stats?;
     let before = stats.precpu_stats?;
