@@ -8,9 +8,8 @@
 //! 3. Nothing passes from one session to another by way of a name. Agents know homes by ids, which are never reused.
 //!
 //! `claim` gives homes to sessions and takes them back, and `saves` keeps copies of each. `trash` lets owners undo a
-//! deletion.
-//! This file has the requests about a home, and the deletion: the record
-//! stays in the state `Deleting` until its agent has confirmed that the files are gone.
+//! deletion. This file has the requests about a home, and the final deletion: the record stays in the state `Deleting` until its
+//! agent has confirmed that the files are gone.
 //!
 //! Nothing here stores a session. Functions return what has happened, and `sessions::homes` reacts.
 
@@ -75,8 +74,10 @@ impl From<HomeReport> for ReportedHome {
 impl State {
     /// Returns a home by its name.
     pub fn find_home(&self, HomePath { user, name }: &HomePath) -> Result<&Arc<Home>, Rejection> {
-        let by_name = || self.home_named(self.user(user)?.id, name);
-        let found = name.id().map_or_else(by_name, |id| self.home(&id));
+        let found = match name.id() {
+            Some(id) => self.home(&id),
+            None => self.user(user).and_then(|user| self.home_named(user.id, name)),
+        };
         found
             .filter(|home| home.name == *name && !home.is_temporary())
             .ok_or_else(|| Rejection::NotFound {
@@ -152,24 +153,30 @@ impl State {
 
     /// Returns the saves of a home if the log does not know this agent's copy.
     pub fn saves_of_unknown_copy(&self, agent: &AgentId, home: &ReportedHome) -> Option<Arc<Saves>> {
-        let record = self
-            .agent(agent)
-            .filter(|agent| agent.can_save(home.is_persistent))?;
+        let agent_record = self.agent(agent)?;
+        if !agent_record.can_save(home.is_persistent) {
+            return None;
+        }
         let home = self.home(&home.id)?;
-        self.user(&home.user).filter(|owner| may_run_on(owner, record))?;
-        let saves = self
-            .saves_of(home)
-            .filter(|saves| self.may_have_had(agent, saves))?;
+        let owner = self.user(&home.user)?;
+        if !may_run_on(owner, agent_record) {
+            return None;
+        }
+        let saves = self.saves_of(home)?;
+        if !self.may_have_had(agent, &saves) {
+            return None;
+        }
         let is_unknown = saves.agents().all(|known| known != agent);
         is_unknown.then_some(saves)
     }
 
-    /// Returns true if a home may have been on this agent. No other one can add a rescue to it.
+    /// Returns true if a home may have been on this agent. Only such an agent can add a rescued snapshot to the home.
     fn may_have_had(&self, agent: &AgentId, saves: &Saves) -> bool {
-        // The cluster from before a restore may have moved it anywhere.
+        // The cluster from before a restore may have moved the home anywhere.
         saves.history.former_writers.contains(agent) || self.predates_restore(saves.id)
     }
 
+    /// Returns true if the cluster was restored from a backup, and a former cluster may have issued this id.
     fn predates_restore(&self, id: HomeId) -> bool {
         self.restored().is_some_and(|restored| id.0 < restored.revision.0)
     }
@@ -198,28 +205,21 @@ pub(crate) fn assign(
     if name != home.name {
         require_chosen(&name, "name")?;
     }
-    if state
-        .home_named(owner.id, &name)
-        .is_some_and(|other| other.id != home.id)
-    {
-        return Err(Rejection::AlreadyExists {
-            noun: RecordKind::Home,
-            name: name.to_string(),
-        });
-    }
+    require_free_name(state, owner.id, &name, home.id)?;
+
     let is_locked = template.settings.forbids_exec;
-    let has_new_lock = (home.is_locked, home.lock_id) != (is_locked, template.lock_id());
-    if has_new_lock
-        && state
-            .saves(&home.id)
-            .is_some_and(|saves| !saves.history.snapshots.is_empty())
-    {
+    let has_new_lock = home.is_locked != is_locked || home.lock_id != template.lock_id();
+    let has_snapshots = state
+        .saves(&home.id)
+        .is_some_and(|saves| !saves.history.snapshots.is_empty());
+    if has_new_lock && has_snapshots {
         return Err(Rejection::WrongState(format!(
             "the snapshots of home {} are from before `allowExec` of its template changed, so they could reveal its secrets; \
              export and delete them first",
             home.name
         )));
     }
+
     let reason = format!("{} of {} to {user}", home.name, home.user);
     let has_new_owner = home.user_id != Some(owner.id);
     let home = Home {
@@ -234,9 +234,11 @@ pub(crate) fn assign(
         ..home
     };
     let home = txn.put_with_reason(EventKind::HomeAssigned, home, &reason);
+
     if has_new_lock {
         saves::forget_history(txn, home.id);
     }
+    // A key that was printed under the former owner or lock must not open later saves.
     if has_new_owner || has_new_lock {
         saves::change_password(txn, home.id);
     }
@@ -265,15 +267,17 @@ pub(crate) fn report(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, homes: &[
         .capabilities
         .home_storage
         .clone();
+
+    // Homes without a record get one, as far as the limits of the agent and of the cluster allow.
     let recorded = txn.state().homes_of_agent(agent);
-    let room =
-        MAX_UNKNOWN_HOMES.saturating_sub(recorded.filter(|home| home.state == HomeState::Unknown).count());
-    let room = room.min(MAX_HOMES.saturating_sub(txn.state().homes().len()));
+    let already_unknown = recorded.filter(|home| home.state == HomeState::Unknown).count();
+    let room_on_agent = MAX_UNKNOWN_HOMES.saturating_sub(already_unknown);
+    let room_in_cluster = MAX_HOMES.saturating_sub(txn.state().homes().len());
     let ids = txn.state().unknown_homes(homes);
     let unknown: Vec<_> = homes
         .iter()
         .filter(|home| ids.contains(&home.id))
-        .take(room)
+        .take(room_on_agent.min(room_in_cluster))
         .collect();
     for home in &unknown {
         let home = Home {
@@ -284,7 +288,7 @@ pub(crate) fn report(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, homes: &[
             template: home.template.clone(),
             is_locked: false,
             files: Files::Created(agent.clone()),
-            storage: storage.clone().filter(|_| home.is_persistent),
+            storage: if home.is_persistent { storage.clone() } else { None },
             session: home.session.clone(),
             state: HomeState::Unknown,
             created_at: txn.now(),
@@ -298,9 +302,11 @@ pub(crate) fn report(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, homes: &[
         };
         put(txn, home);
     }
+
+    // An unknown copy of a saved home may have files that no save has.
     for home in homes {
         if let Some(saves) = txn.state().saves_of_unknown_copy(agent, home) {
-            saves::found(txn, &saves, agent);
+            saves::record_unknown_copy(txn, &saves, agent);
         }
     }
     Ok(Outcome::Count(unknown.len() as u64))
@@ -326,27 +332,30 @@ pub(crate) fn measured(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, id: Hom
 pub(crate) fn remove(txn: &mut Txn<'_>, home: Home) -> Arc<Home> {
     let home = retire(txn, home, HomeState::Deleting);
     remove_saves(txn, &home);
-    let state = txn.state();
-    let own = home.files.agent().and_then(|id| state.agent(id));
-    let shares_storage = |agent: &&Arc<Agent>| home.storage == agent.capabilities.home_storage;
-    let others = home
-        .storage
-        .iter()
-        .flat_map(|_| state.agents().values())
-        .filter(shares_storage);
-    let mut able = own.into_iter().chain(others).peekable();
-    // An agent that is registered again reports the home as unknown.
-    let has_agent = able.peek().is_some();
-    let online = able
-        .find(|agent| agent.leading().is_some())
-        .map(|agent| agent.id.clone());
-    drop(able);
-    match online {
-        Some(agent) => queue_removal(txn, &agent, &home),
-        None if has_agent => {}
-        None => removed(txn, home.id),
+
+    let agents = agents_with_access(txn.state(), &home);
+    if agents.is_empty() {
+        // No agent is left to delete the files. An agent that is registered again reports the home as unknown.
+        finish_deletion(txn, home.id);
+        return home;
+    }
+    // If none of the agents is connected, `continue_deletions` queues the command later.
+    let connected = agents.into_iter().find(|agent| agent.leading().is_some());
+    if let Some(agent) = connected.map(|agent| agent.id.clone()) {
+        queue_removal(txn, &agent, &home);
     }
     home
+}
+
+/// Returns the agents that can reach the files of a home: first its own agent, then all agents with its shared storage.
+fn agents_with_access<'a>(state: &'a State, home: &Home) -> Vec<&'a Arc<Agent>> {
+    let own = home.files.agent().and_then(|id| state.agent(id));
+    let mut agents: Vec<_> = own.into_iter().collect();
+    if home.storage.is_some() {
+        let all = state.agents().values();
+        agents.extend(all.filter(|agent| agent.capabilities.home_storage == home.storage));
+    }
+    agents
 }
 
 /// Deletes the saves of a home, and its copies on other agents than its own.
@@ -358,17 +367,17 @@ fn remove_saves(txn: &mut Txn<'_>, home: &Home) {
 
 /// Handles a deletion that an agent has completed. That agent may have had only an old copy.
 pub(crate) fn removed_by(txn: &mut Txn<'_>, id: HomeId, agent: &AgentId) {
-    if txn
-        .state()
-        .home(&id)
-        .is_some_and(|home| home.storage.is_some() || home.files.agent() == Some(agent))
-    {
-        removed(txn, id);
+    let Some(home) = txn.state().home(&id) else {
+        return;
+    };
+    let had_current_files = home.storage.is_some() || home.files.agent() == Some(agent);
+    if had_current_files {
+        finish_deletion(txn, id);
     }
 }
 
 /// Deletes the record of a home after its files are gone.
-fn removed(txn: &mut Txn<'_>, id: HomeId) {
+fn finish_deletion(txn: &mut Txn<'_>, id: HomeId) {
     if txn
         .state()
         .home(&id)
@@ -385,11 +394,17 @@ pub(crate) fn continue_deletions(txn: &mut Txn<'_>, agent: &AgentId) {
     let storage = state
         .agent(agent)
         .and_then(|agent| agent.capabilities.home_storage.as_ref());
-    let others = storage.into_iter().flat_map(|_| state.agents().values());
-    let others =
-        others.filter(|other| !other.is_online() && other.capabilities.home_storage.as_ref() == storage);
-    let agents = others.map(|other| &other.id).chain([agent]);
-    let homes = agents.flat_map(|agent| state.homes_of_agent(agent));
+    let mut agents = Vec::new();
+    if storage.is_some() {
+        for other in state.agents().values() {
+            if !other.is_online() && other.capabilities.home_storage.as_ref() == storage {
+                agents.push(&other.id);
+            }
+        }
+    }
+    agents.push(agent);
+
+    let homes = agents.into_iter().flat_map(|agent| state.homes_of_agent(agent));
     let waiting: Vec<_> = homes
         .filter(|home| home.state == HomeState::Deleting)
         .cloned()
@@ -424,7 +439,7 @@ pub(crate) fn defer_removals(txn: &mut Txn<'_>, agent: &AgentId, name: &SessionN
 
 fn queue_removal(txn: &mut Txn<'_>, agent: &AgentId, home: &Home) {
     let payload = Payload::RemoveHome(home.id);
-    // In the line of its last session, so that it follows the stop of that session.
+    // The command is queued under the name of the home's last session, so that it runs after the stop of that session.
     let is_queued = txn
         .state()
         .commands_named(&home.session)
@@ -461,7 +476,7 @@ pub(crate) fn restore(txn: &mut Txn<'_>) -> Vec<(Arc<Session>, HomeId)> {
     for home in txn.state().homes().clone().values() {
         let mut home = Home::clone(home);
         if home.files == Files::None {
-            // Its id may be that of files which the log does not know.
+            // The home had no files at the backup, but the former cluster may have created some under its id. Use a new id.
             let holder = txn.state().last_session_of(&home).cloned();
             txn.remove_without_event::<Home>(&home.id);
             home.id = txn.next_home_id();
@@ -472,12 +487,11 @@ pub(crate) fn restore(txn: &mut Txn<'_>) -> Vec<(Arc<Session>, HomeId)> {
                 renumbered.push((session, home.id));
             }
         }
+        // The agent may have confirmed the start after the backup, so no later start may create the home again.
         if let Files::Requested(agent) = &home.files {
             home.files = Files::Created(agent.clone());
         }
-        if let HomeState::Expiring { since, .. } | HomeState::Trashed(since) = &mut home.state {
-            *since = txn.now();
-        }
+        home.restart_retention(txn.now());
         txn.put_without_event(home);
     }
     saves::restore(txn);
@@ -495,6 +509,7 @@ fn retire(txn: &mut Txn<'_>, home: Home, state: HomeState) -> Arc<Home> {
     put(txn, Home { name, state, ..home })
 }
 
+/// Stores a home if it has changed. A temporary home has no events, so watchers see it as created when it stops being temporary.
 fn put(txn: &mut Txn<'_>, home: Home) -> Arc<Home> {
     match txn.state().home(&home.id) {
         Some(old) if **old == home => old.clone(),
@@ -505,12 +520,13 @@ fn put(txn: &mut Txn<'_>, home: Home) -> Arc<Home> {
 }
 
 fn require_unused(state: &State, home: &Home) -> Result<(), Rejection> {
-    state.session_in(home).map_or(Ok(()), |session| {
-        Err(Rejection::HomeInUse {
-            home: home.name.clone(),
-            session: session.name.clone(),
-            is_ending: session.state.is_ending(),
-        })
+    let Some(session) = state.session_in(home) else {
+        return Ok(());
+    };
+    Err(Rejection::HomeInUse {
+        home: home.name.clone(),
+        session: session.name.clone(),
+        is_ending: session.state.is_ending(),
     })
 }
 
@@ -536,23 +552,43 @@ fn require_not_trashed(home: &Home) -> Result<(), Rejection> {
 
 /// Rejects a new name that only the cluster may choose.
 fn require_chosen(name: &HomeName, field: &str) -> Result<(), Rejection> {
-    let message = || format!("there is no home {name}, and a new name cannot contain `~`");
-    name.id()
-        .map_or(Ok(()), |_| Err(Rejection::invalid(field, message())))
+    if name.id().is_some() {
+        let message = format!("there is no home {name}, and a new name cannot contain `~`");
+        return Err(Rejection::invalid(field, message));
+    }
+    Ok(())
 }
 
-/// Rejects a request for one more home.
-fn check_limits(state: &State, user: &User, is_persistent: bool) -> Result<(), Rejection> {
+/// Rejects a name for the home `id` if another home of the owner has that name.
+fn require_free_name(state: &State, owner: UserId, name: &HomeName, id: HomeId) -> Result<(), Rejection> {
+    if state.home_named(owner, name).is_some_and(|other| other.id != id) {
+        return Err(Rejection::AlreadyExists {
+            noun: RecordKind::Home,
+            name: name.to_string(),
+        });
+    }
+    Ok(())
+}
+
+/// Rejects one more persistent home if the cluster or the user is at the limit.
+fn check_persistent_limits(state: &State, user: &User) -> Result<(), Rejection> {
+    let homes = state.homes_of_user(user.id);
+    let persistent = homes.filter(|home| home.state == HomeState::Persistent).count();
+    check_limits(state, user, persistent, MAX_HOMES_EACH)
+}
+
+/// Rejects one more home that a session leaves behind if the cluster or the user is at the limit.
+fn check_leftover_limits(state: &State, user: &User) -> Result<(), Rejection> {
+    check_limits(
+        state,
+        user,
+        state.homes_of_user(user.id).count(),
+        MAX_SESSIONS_EACH,
+    )
+}
+
+fn check_limits(state: &State, user: &User, counted: usize, max: usize) -> Result<(), Rejection> {
     check_limit(state.homes().len(), MAX_HOMES, "homes")?;
-    let (max, counted) = if is_persistent {
-        let homes = state.homes_of_user(user.id);
-        (
-            MAX_HOMES_EACH,
-            homes.filter(|home| home.state == HomeState::Persistent).count(),
-        )
-    } else {
-        (MAX_SESSIONS_EACH, state.homes_of_user(user.id).count())
-    };
     if has_limits(user.role) && counted >= max {
         return Err(Rejection::QuotaExceeded(format!(
             "{} has {counted} homes, which is the maximum; `regent home list` shows them, `regent home delete` deletes one",

@@ -9,8 +9,8 @@ use regent_types::{AgentId, HomeId, HomeName, Revision, SessionName};
 
 use super::record::{Files, Home, HomeFields, HomeState, SessionHome};
 use super::{
-    check_limits, expiring, put, remove, remove_saves, require_chosen, require_not_deleting,
-    require_not_trashed, require_unused, retire,
+    check_leftover_limits, check_persistent_limits, expiring, put, remove, remove_saves, require_chosen,
+    require_not_deleting, require_not_trashed, require_unused, retire,
 };
 use crate::faults::{self, HomeFault};
 use crate::limits::ENDED_RETENTION_MS;
@@ -41,8 +41,11 @@ pub(crate) struct Place<'a> {
 impl Place<'_> {
     /// Returns true if sessions on this agent find the files.
     pub(crate) fn includes(&self, agent: &Agent) -> bool {
-        // The program of a start that was not confirmed may run, so no other agent may create the same home.
-        match self.storage.filter(|_| self.is_binding) {
+        // The start was not confirmed, but its program may run. So no other agent may create the same home.
+        if !self.is_binding {
+            return agent.id == *self.agent;
+        }
+        match self.storage {
             Some(storage) => agent.capabilities.home_storage.as_deref() == Some(storage),
             None => agent.id == *self.agent,
         }
@@ -106,70 +109,99 @@ pub(crate) fn select(
     replaced: Option<&Session>,
 ) -> Result<Claim, Rejection> {
     if let Some(ended) = replaced.filter(|ended| ended.has_temporary_files()) {
-        let is_same = ended.template == session.template && ended.options.lock_id == session.options.lock_id;
-        let why = if !is_same && !faults::breaks(HomeFault::TakenOverByName) {
-            format!("files of template {} as it was then", ended.template)
-        } else if session.options.has_persistent_home() {
-            "a temporary home".to_owned()
-        } else {
-            return Ok(Claim::of(state, ended));
-        };
-        return Err(Rejection::SessionExists(format!(
-            "the ended session {} still has {why}; choose another name, restart it, or delete it with its files",
-            ended.name
-        )));
+        return select_from_ended(state, session, ended);
     }
     let Some(name) = &session.options.home else {
         return Ok(Claim::New);
     };
     let Some(home) = state.home_named(owner.id, name) else {
         require_chosen(name, "home")?;
-        return check_limits(state, owner, true).map(|()| Claim::New);
+        check_persistent_limits(state, owner)?;
+        return Ok(Claim::New);
     };
+    // `take` makes the home persistent, so it begins to count against the limit.
     if home.state != HomeState::Persistent {
-        check_limits(state, owner, true)?;
+        check_persistent_limits(state, owner)?;
     }
-    check_usable(state, home, session).map(|()| Claim::Recorded(Home::clone(home)))
+    check_usable(state, home, session)?;
+    Ok(Claim::Recorded(Home::clone(home)))
 }
 
-/// Selects the home for the restart of a session.
+/// Selects the temporary home of the ended session that `session` replaces. Rejects a session that cannot use those files.
+fn select_from_ended(state: &State, session: &Session, ended: &Session) -> Result<Claim, Rejection> {
+    let still_has = |files: &str| {
+        Rejection::SessionExists(format!(
+            "the ended session {} still has {files}; choose another name, restart it, or delete it with its files",
+            ended.name
+        ))
+    };
+    let is_same = ended.template == session.template && ended.options.lock_id == session.options.lock_id;
+    if !is_same && !faults::breaks(HomeFault::TakenOverByName) {
+        let files = format!("files of template {} as it was then", ended.template);
+        return Err(still_has(&files));
+    }
+    if session.options.has_persistent_home() {
+        return Err(still_has("a temporary home"));
+    }
+    Ok(Claim::of(state, ended))
+}
+
+/// Selects the home for the restart of a session. `is_empty` is the request's `--empty-home`.
 pub(crate) fn select_again(state: &State, session: &Session, is_empty: bool) -> Result<Claim, Rejection> {
     let claim = Claim::of(state, session);
-    let owner = state.owner_of(session);
+    // If the session no longer uses its home, the home may have another session or another lock by now.
     if let Claim::Recorded(home) = &claim
         && !home.is_temporary()
-        && state.session_in(home).is_none_or(|user| user.id != session.id)
+        && state
+            .session_in(home)
+            .is_none_or(|holder| holder.id != session.id)
     {
         check_usable(state, home, session)?;
     }
-    let name = session.options.home.as_ref();
-    if !is_empty {
-        return match (&claim, name) {
-            (Claim::New, Some(name)) => Err(Rejection::WrongState(format!(
-                "home {name} of session {} was deleted or assigned to another user; restart it with --empty-home",
-                session.name
-            ))),
-            _ => Ok(claim),
-        };
+
+    if is_empty {
+        check_replaceable(state, session, &claim)?;
+        return Ok(Claim::New);
     }
-    if let Claim::Recorded(home) = &claim {
+    if let (Claim::New, Some(name)) = (&claim, &session.options.home) {
+        return Err(Rejection::WrongState(format!(
+            "home {name} of session {} was deleted or assigned to another user; restart it with --empty-home",
+            session.name
+        )));
+    }
+    Ok(claim)
+}
+
+/// Rejects a restart with an empty home if the session cannot leave its `current` home behind.
+fn check_replaceable(state: &State, session: &Session, current: &Claim) -> Result<(), Rejection> {
+    if let Claim::Recorded(home) = current {
         state.require_recovered(home)?;
     }
-    if let Some(place) = claim.place() {
+
+    if let Some(place) = current.place() {
         let is_live = !session.state.is_final();
         let agent = state.agent(place.agent);
-        // The first would find the volume by the name of the session. On the second, the old program may go on writing.
+        // An agent of StreamSpace would find the old volume again, by the name of the session.
         let keeps_volume =
             agent.is_some_and(|agent| agent.is_streamspace() && (is_live || agent.is_online()));
-        if keeps_volume || (is_live && place.storage.is_some()) {
+        // On shared storage, the old program may go on writing.
+        let may_still_write = is_live && place.storage.is_some();
+        if keeps_volume || may_still_write {
             return Err(Rejection::WrongState(format!(
                 "session {} cannot change its home on agent {}; delete it, and create a session with another home",
                 session.name, place.agent
             )));
         }
     }
-    owner.map_or(Ok(()), |owner| check_limits(state, owner, name.is_some()))?;
-    Ok(Claim::New)
+
+    let Some(owner) = state.owner_of(session) else {
+        return Ok(());
+    };
+    if session.options.home.is_some() {
+        check_persistent_limits(state, owner)
+    } else {
+        check_leftover_limits(state, owner)
+    }
 }
 
 fn check_usable(state: &State, home: &Home, session: &Session) -> Result<(), Rejection> {
@@ -194,7 +226,10 @@ fn check_usable(state: &State, home: &Home, session: &Session) -> Result<(), Rej
 
 /// Returns true if the recorded home of a session still has its owner and its lock, and is not due for deletion.
 pub(crate) fn is_valid(state: &State, session: &Session) -> bool {
-    matches!(Claim::of(state, session), Claim::Recorded(home) if has_lock_of(&home, session) && home.kept_until().is_none())
+    let Claim::Recorded(home) = Claim::of(state, session) else {
+        return false;
+    };
+    has_lock_of(&home, session) && home.kept_until().is_none()
 }
 
 fn has_lock_of(home: &Home, session: &Session) -> bool {
@@ -218,22 +253,25 @@ pub(crate) fn take(txn: &mut Txn<'_>, session: &mut Session, claim: Claim) {
         }
         Claim::New => {
             leave(txn, session);
-            let id = txn.next_home_id();
-            match session.options.home.clone() {
-                Some(name) => {
-                    let is_free =
-                        name.id().is_none() && txn.state().home_named(session.user_id, &name).is_none();
-                    let name = if is_free {
-                        name
-                    } else {
-                        HomeName::generated(name.as_str(), id)
-                    };
-                    SessionHome::Recorded(put(txn, record(txn, session, id, name, Files::None)).id)
-                }
-                None => SessionHome::Temporary(id, Files::None),
-            }
+            create(txn, session)
         }
     };
+}
+
+/// Creates a home without files. It is persistent if the session names a home.
+fn create(txn: &mut Txn<'_>, session: &Session) -> SessionHome {
+    let id = txn.next_home_id();
+    let Some(name) = &session.options.home else {
+        return SessionHome::Temporary(id, Files::None);
+    };
+    let is_free = name.id().is_none() && txn.state().home_named(session.user_id, name).is_none();
+    let name = if is_free {
+        name.clone()
+    } else {
+        HomeName::generated(name.as_str(), id)
+    };
+    let home = record(txn, session, id, name, Files::None);
+    SessionHome::Recorded(put(txn, home).id)
 }
 
 /// Keeps the files of a session that continues without them. Those that were persistent remain so, under another name.
@@ -263,44 +301,41 @@ pub(crate) fn for_start(
     agent: &AgentId,
 ) -> (Payload, Option<String>) {
     let state = txn.state();
-    let claim = Claim::of(txn.state(), session);
-    let is_here = |place: &Place<'_>| state.agent(agent).is_some_and(|agent| place.includes(agent));
-    let (is_new, note) = match claim.place() {
-        Some(place) if is_here(&place) => (!place.is_binding, None),
-        // The agent has changed its storage. The start fails unless the files are still there.
-        Some(place) if place.is_binding && session.options.has_persistent_home() => (false, None),
-        Some(place) => {
-            let left = session
-                .home
-                .id()
-                .map(|id| HomeName::generated(base_name(session), id));
+    let claim = Claim::of(state, session);
+    let home_id = |session: &Session| session.home.id().unwrap_or_default();
+
+    let Some(place) = claim.place() else {
+        // The log knows no files. After a restore, the former cluster may have created some under this id, so use a new id.
+        if matches!(claim, Claim::Temporary(id, _) if state.predates_restore(id)) {
             take(txn, session, Claim::New);
-            // No user has seen files that the agent never confirmed.
-            let note = left.filter(|_| place.is_binding).map(|left| {
-                format!(
-                    "with an empty home; agent {} keeps its previous files for 24 hours, as home {left}",
-                    place.agent
-                )
-            });
-            (true, note)
         }
-        None => {
-            // The former cluster may have created files under this id.
-            if matches!(claim, Claim::Temporary(id, _) if state.predates_restore(id)) {
-                take(txn, session, Claim::New);
-            }
-            (true, None)
-        }
+        return (Payload::CreateHome(home_id(session)), None);
     };
-    let id = session.home.id().unwrap_or_default();
-    (
-        if is_new {
-            Payload::CreateHome(id)
-        } else {
-            Payload::UseHome(id)
-        },
-        note,
-    )
+    let is_here = state.agent(agent).is_some_and(|agent| place.includes(agent));
+
+    // No agent has confirmed the files. No user has seen them either, so leaving them behind needs no note.
+    if !place.is_binding {
+        if !is_here {
+            take(txn, session, Claim::New);
+        }
+        return (Payload::CreateHome(home_id(session)), None);
+    }
+
+    // If a persistent home is not here, the agent has changed its storage. The start fails unless it still finds the files.
+    if is_here || session.options.has_persistent_home() {
+        return (Payload::UseHome(home_id(session)), None);
+    }
+
+    // The session leaves its temporary home on another agent.
+    let note = session.home.id().map(|id| {
+        let left = HomeName::generated(base_name(session), id);
+        format!(
+            "with an empty home; agent {} keeps its previous files for 24 hours, as home {left}",
+            place.agent
+        )
+    });
+    take(txn, session, Claim::New);
+    (Payload::CreateHome(home_id(session)), note)
 }
 
 fn base_name(session: &Session) -> &str {
@@ -310,6 +345,7 @@ fn base_name(session: &Session) -> &str {
 
 /// Records that the start of a session was sent, or that its agent has the files.
 pub(crate) fn advance(txn: &mut Txn<'_>, session: &mut Session, files: Files) {
+    // Confirmed files never become unconfirmed, because a start could then create the home again.
     let is_progress = |old: &Files| !matches!(old, Files::Created(_)) || matches!(files, Files::Created(_));
     match Claim::of(txn.state(), session) {
         Claim::Temporary(id, old) if is_progress(&old) => session.home = SessionHome::Temporary(id, files),
@@ -369,8 +405,8 @@ pub(crate) fn release(txn: &mut Txn<'_>, session: &mut Session, done: &Payload) 
         None => {}
     }
     // An exclusive program that may still run keeps other sessions from its persistent home.
-    let is_guarding = session.options.has_persistent_home() && txn.state().lease_of_copy(session).is_some();
-    if !is_guarding {
+    let keeps_home = session.options.has_persistent_home() && txn.state().lease_of_copy(session).is_some();
+    if !keeps_home {
         session.home = SessionHome::Released;
     }
 }

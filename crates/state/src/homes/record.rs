@@ -87,6 +87,20 @@ impl Home {
         }
     }
 
+    /// Moves the home to the trash, and frees its name for another home.
+    pub(super) fn move_to_trash(&mut self, now: Timestamp) {
+        self.former_name = Some(self.name.clone());
+        self.name = HomeName::generated(self.name.as_str(), self.id);
+        self.state = HomeState::Trashed(now);
+    }
+
+    /// Lets the retention of an expiring or trashed home begin again.
+    pub(super) fn restart_retention(&mut self, now: Timestamp) {
+        if let HomeState::Expiring { since, .. } | HomeState::Trashed(since) = &mut self.state {
+            *since = now;
+        }
+    }
+
     /// Returns true if the home is in the trash.
     pub fn is_trashed(&self) -> bool {
         matches!(self.state, HomeState::Trashed(_))

@@ -12,6 +12,12 @@
 //! | `stores`, `quota` | repositories, the stores that have them, and their limit |
 //! | `manifests` | copies of the records in the stores, from which a restored cluster learns the later saves |
 //!
+//! An agent has at most one role for a home. The writer saves it, the *target* of a move restores it, and an agent with an *old
+//! copy* deletes that copy. If an old copy has files that no save has, its agent first *rescues* them into a snapshot.
+//!
+//! Each job has a *ticket*: the revision from which it was derived. A transition that makes running jobs outdated records its own
+//! revision, for example in [`SaveJobs::based`], and reports with an older ticket are rejected.
+//!
 //! Invariant: only [`change`] stores the record, so each repository knows the homes that need it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,7 +99,7 @@ impl State {
         let Files::Created(agent) = &home.files else {
             return None;
         };
-        // Two agents would take one shared folder for two copies, and delete one of them.
+        // A home on shared storage is not saved: two agents would take one shared folder for two copies, and delete one of them.
         if home.storage.is_some() {
             return None;
         }
@@ -128,70 +134,82 @@ impl State {
     }
 
     fn save_rules(&self, template: &TemplateName) -> Option<SaveRules> {
-        Some(
-            self.template(template)?
-                .settings
-                .saves
-                .as_deref()
-                .cloned()
-                .unwrap_or_default(),
-        )
+        let settings = &self.template(template)?.settings;
+        Some(settings.saves.as_deref().cloned().unwrap_or_default())
     }
 
     /// Returns true if the log lets no program use the home on its writer.
     fn is_quiet(&self, home: &SavedHome) -> bool {
-        let waits = |session: &Arc<Session>| session.is_queued() || session.state.is_restoring();
-        home.session.as_ref().is_none_or(waits)
-            && self
-                .head_of_line(&home.saves.writer, Some(&home.record.session))
-                .is_none()
+        if let Some(session) = &home.session {
+            let waits_for_start = session.is_queued() || session.state.is_restoring();
+            if !waits_for_start {
+                return false;
+            }
+        }
+        let open_command = self.head_of_line(&home.saves.writer, Some(&home.record.session));
+        open_command.is_none()
+    }
+
+    /// Returns true if the home has a latest save, and no online store has all of its files.
+    fn is_latest_unreadable(&self, saves: &Saves) -> bool {
+        let latest = saves.history.latest.as_ref();
+        latest.is_some_and(|save| !self.is_intact(save))
     }
 
     /// Returns why the loss of one more machine could cost more than the changes of one interval.
     pub fn lack_of_protection(&self, saves: &Saves) -> Option<String> {
+        if let Some(error) = saves.obstacle() {
+            return Some(error.clone());
+        }
+        if self.is_latest_unreadable(saves) {
+            return Some("its last save is damaged, or only in stores that are offline".to_owned());
+        }
+        // A trashed home without a folder does not depend on its writer.
+        if self
+            .home(&saves.id)
+            .is_some_and(|home| self.is_only_in_stores(home))
+        {
+            return None;
+        }
+
         let writer = &saves.writer;
-        Some(match (saves.obstacle(), &saves.history.latest) {
-            (Some(error), _) => error.clone(),
-            (None, Some(save)) if !self.is_intact(save) => {
-                "its last save is damaged, or only in stores that are offline".to_owned()
-            }
-            _ if self
-                .home(&saves.id)
-                .is_some_and(|home| self.is_only_in_stores(home)) =>
-            {
-                return None;
-            }
-            _ if saves.is_abandoned => {
-                format!("agent {writer} is lost, and no other agent has restored the home")
-            }
-            _ if self.agent(writer).is_none_or(|agent| agent.is_lost) => {
-                format!("agent {writer} is lost; if it does not return, run `regent agent lost {writer}`")
-            }
-            _ => {
-                return saves
-                    .lateness()
-                    .or_else(|| self.failed_rescue(saves))
-                    .or_else(|| self.damaged_history(saves));
-            }
-        })
+        if saves.is_abandoned {
+            return Some(format!(
+                "agent {writer} is lost, and no other agent has restored the home"
+            ));
+        }
+        if self.agent(writer).is_none_or(|agent| agent.is_lost) {
+            return Some(format!(
+                "agent {writer} is lost; if it does not return, run `regent agent lost {writer}`"
+            ));
+        }
+        saves
+            .lateness()
+            .or_else(|| self.failed_rescue(saves))
+            .or_else(|| self.damaged_history(saves))
     }
 
     fn damaged_history(&self, saves: &Saves) -> Option<String> {
         let damaged = saves
             .history
             .named()
-            .filter(|one| !self.is_intact(&one.save))
+            .filter(|snapshot| !self.is_intact(&snapshot.save))
             .count();
-        (damaged > 0).then(|| format!(
-"{damaged} of its earlier saves may be damaged, or are only in stores that are offline or lost. `regent home history` marks \
-                 them; bring back such a store, or export what is needed and then delete them"))
+        if damaged == 0 {
+            return None;
+        }
+        Some(format!(
+            "{damaged} of its earlier saves may be damaged, or are only in stores that are offline or lost. `regent home history` marks \
+             them; bring back such a store, or export what is needed and then delete them"
+        ))
     }
 
     /// Returns the error of an agent that cannot rescue an old copy, which may have files that nothing else has.
     pub fn failed_rescue(&self, saves: &Saves) -> Option<String> {
         saves.old_copies.iter().find_map(|(id, (_, copy))| {
-            self.agent(id)
-                .filter(|agent| !agent.is_lost && !matches!(copy, OldCopy::Partial(_)))?;
+            if self.agent(id)?.is_lost || matches!(copy, OldCopy::Partial(_)) {
+                return None;
+            }
             saves.jobs.errors.get(id).cloned()
         })
     }
@@ -217,12 +235,28 @@ impl Saves {
     }
 
     /// Notes a copy that its agent has to delete. Beyond the limit, the oldest one stays on its machine.
-    fn leave(&mut self, agent: AgentId, copy: OldCopy, revision: Revision) {
+    fn add_old_copy(&mut self, agent: AgentId, copy: OldCopy, revision: Revision) {
         self.old_copies.entry(agent).or_insert((revision, copy));
         if self.old_copies.len() > MAX_OLD_COPIES {
             let oldest = self.old_copies.values().map(|(since, _)| *since).min();
             self.old_copies.retain(|_, (since, _)| Some(*since) != oldest);
         }
+    }
+
+    /// Notes a copy that its agent may delete only if it equals the last save that the writer has made or restored.
+    fn add_former_copy(&mut self, agent: AgentId, revision: Revision) {
+        self.add_old_copy(agent, OldCopy::Former(self.history.held.clone()), revision);
+    }
+
+    /// Records that the writer does not have the current files. Its running saves can no longer commit.
+    fn mark_folder_missing(&mut self, revision: Revision) {
+        self.folder = Folder::Missing;
+        self.jobs.based = revision;
+    }
+
+    /// Keeps an exact save only if it is the latest save, so that no other save can be the restore point.
+    fn reset_exact_save(&mut self) {
+        self.history.exact = self.history.latest.clone().filter(|save| save.is_exact);
     }
 
     /// Begins a move, and asks for a save. Cancels the move to any other agent.
@@ -234,7 +268,7 @@ impl Saves {
             && old.agent != self.writer
         {
             self.jobs.errors.remove(&old.agent);
-            self.leave(old.agent, OldCopy::Partial(old.since), revision);
+            self.add_old_copy(old.agent, OldCopy::Partial(old.since), revision);
         }
         self.transfer.phase = MovePhase::Idle;
         if let Some(agent) = agent {
@@ -242,29 +276,59 @@ impl Saves {
             self.transfer.begin(agent.clone(), revision);
         }
     }
+
+    /// Drops all assumptions about folders and jobs, because the former cluster may have used any copy since the backup.
+    fn reset_after_restore(&mut self, revision: Revision) {
+        self.set_target(None, revision);
+        for (_, copy) in self.old_copies.values_mut() {
+            *copy = OldCopy::Former(self.history.held.clone());
+        }
+        self.folder = if self.writer_has_files() {
+            Folder::Changed
+        } else {
+            Folder::Missing
+        };
+        self.is_abandoned = false;
+
+        // The former cluster may have continued or deleted the repository. Ask for a save into a new one.
+        self.history.repository = None;
+        self.requests.revert_to = None;
+        self.requests.requested = revision;
+        self.jobs.based = revision;
+    }
+
+    /// Updates the move, the requests and the job results after an edit. `old` is the record before that edit.
+    fn update_dependent_fields(&mut self, old: &Self, revision: Revision) {
+        if self.to_transfer().map(|save| &save.id) != old.to_transfer().map(|save| &save.id) {
+            self.transfer.save_changed(revision);
+        }
+
+        // No further save can come. So the writer is not late, and an open request ends here.
+        if self.is_final() {
+            self.jobs.is_late = false;
+            if self.is_requested() {
+                self.requests.answered = revision;
+                self.requests.names.clear();
+                if old.is_requested() {
+                    self.requests.is_lost = true;
+                }
+            }
+        }
+
+        // An agent without a copy gets no further job that would clear its error or its progress.
+        let agents: BTreeSet<_> = self.agents().cloned().collect();
+        self.jobs.errors.retain(|agent, _| agents.contains(agent));
+        self.jobs.progress.take_if(|(agent, _)| !agents.contains(agent));
+    }
 }
 
 /// Changes the saves of a home, with everything that follows from that. Returns false if nothing has changed.
 fn change(txn: &mut Txn<'_>, old: &Saves, edit: impl FnOnce(&mut Txn<'_>, &mut Saves)) -> bool {
     let mut new = old.clone();
     edit(txn, &mut new);
-    if new.to_transfer().map(|save| &save.id) != old.to_transfer().map(|save| &save.id) {
-        new.transfer.save_changed(txn.revision());
-    }
-    if new.is_final() {
-        new.jobs.is_late = false;
-    }
-    // No further save can come, so an open request ends here.
-    if new.is_final() && new.is_requested() {
-        new.requests.answered = txn.revision();
-        new.requests.names.clear();
-        if old.is_requested() {
-            new.requests.is_lost = true;
-        }
-    }
-    let agents: BTreeSet<_> = new.agents().cloned().collect();
-    new.jobs.errors.retain(|agent, _| agents.contains(agent));
-    new.jobs.progress.take_if(|(agent, _)| !agents.contains(agent));
+    new.update_dependent_fields(old, txn.revision());
+
+    // Compare with the stored record instead of `old`, which is not stored yet at the first change.
     if txn.state().saves(&new.id).is_some_and(|stored| **stored == new) {
         return false;
     }
@@ -282,8 +346,8 @@ fn change(txn: &mut Txn<'_>, old: &Saves, edit: impl FnOnce(&mut Txn<'_>, &mut S
 
 /// Records that a program is about to change a home. Returns a note for its owner if changes were lost before.
 pub(crate) fn started(txn: &mut Txn<'_>, session: &Session) -> Option<String> {
-    let saves = txn.state().saves(&session.home.id()?)?.clone();
-    change(txn, &saves, |txn, saves| {
+    let old = txn.state().saves(&session.home.id()?)?.clone();
+    change(txn, &old, |txn, saves| {
         saves.folder = Folder::Changed;
         saves.history.fallback_note = None;
         saves.jobs.started = txn.revision();
@@ -293,17 +357,13 @@ pub(crate) fn started(txn: &mut Txn<'_>, session: &Session) -> Option<String> {
             saves.profile.rules = rules;
         }
     });
-    saves.history.fallback_note.clone()
+    old.history.fallback_note.clone()
 }
 
 /// Lets an agent rescue a copy that the log did not know.
-pub(super) fn found(txn: &mut Txn<'_>, saves: &Saves, agent: &AgentId) {
+pub(super) fn record_unknown_copy(txn: &mut Txn<'_>, saves: &Saves, agent: &AgentId) {
     change(txn, saves, |txn, saves| {
-        saves.leave(
-            agent.clone(),
-            OldCopy::Former(saves.history.held.clone()),
-            txn.revision(),
-        );
+        saves.add_former_copy(agent.clone(), txn.revision());
     });
 }
 
@@ -314,7 +374,7 @@ pub(super) fn forget_history(txn: &mut Txn<'_>, id: HomeId) {
     };
     change(txn, &saves, |_, saves| {
         saves.history.automatic.clear();
-        saves.history.exact = saves.history.latest.clone().filter(|save| save.is_exact);
+        saves.reset_exact_save();
     });
 }
 
@@ -323,6 +383,7 @@ pub(super) fn change_password(txn: &mut Txn<'_>, id: HomeId) {
     let Some(saves) = txn.state().saves(&id).cloned() else {
         return;
     };
+    // `update` also sets the payer, so it runs for borrowed repositories, too.
     for repository in saves.repositories() {
         stores::update(txn, &repository, |repository| {
             if repository.is_of(id) {
@@ -340,7 +401,8 @@ pub(super) fn forget(txn: &mut Txn<'_>, id: HomeId) -> Vec<AgentId> {
         return Vec::new();
     };
     if let Some(current) = &saves.history.repository {
-        // A running save ends without a report, and a copy of the home may keep the repository.
+        // A running save will never report its last upload. Count the most that it can have stored, because a copy of the home
+        // may keep the repository.
         stores::update(txn, current, |repository| {
             repository.bytes = repository.bytes.saturating_add(MAX_UNREPORTED_BYTES);
         });
@@ -359,20 +421,7 @@ pub(super) fn forget(txn: &mut Txn<'_>, id: HomeId) -> Vec<AgentId> {
 pub(super) fn restore(txn: &mut Txn<'_>) {
     for saves in txn.state().all_saves().clone().values() {
         change(txn, saves, |txn, saves| {
-            saves.set_target(None, txn.revision());
-            for (_, copy) in saves.old_copies.values_mut() {
-                *copy = OldCopy::Former(saves.history.held.clone());
-            }
-            saves.folder = if saves.writer_has_files() {
-                Folder::Changed
-            } else {
-                Folder::Missing
-            };
-            saves.is_abandoned = false;
-            saves.history.repository = None;
-            saves.requests.revert_to = None;
-            saves.requests.requested = txn.revision();
-            saves.jobs.based = txn.revision();
+            saves.reset_after_restore(txn.revision());
         });
     }
 }

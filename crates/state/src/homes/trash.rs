@@ -9,12 +9,15 @@ use regent_types::HomeName;
 
 use super::record::{Files, Home, HomeState};
 use super::saves::requests::{check_disk, require_owner};
-use super::{HomePath, check_limits, find_unused, remove, require_chosen, require_not_trashed};
+use super::{
+    HomePath, check_persistent_limits, find_unused, remove, require_chosen, require_free_name,
+    require_not_trashed,
+};
 use crate::limits::MAX_HOMES_EACH;
 use crate::outcome::{Applied, Rejection};
 use crate::policy::Permission;
 use crate::state::State;
-use crate::store::tables::{EventKind, RecordKind};
+use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
 impl State {
@@ -27,7 +30,8 @@ impl State {
     }
 }
 
-/// Moves a persistent home to the trash. Deletes any other one for good, unless it is in the trash.
+/// Moves a persistent home to the trash. Deletes a home for good if it has no files or is not persistent. Rejects a home that
+/// is in the trash already.
 pub(crate) fn delete(txn: &mut Txn<'_>, path: &HomePath) -> Result<Arc<Home>, Rejection> {
     let mut home = find_unused(txn, path, |home| Permission::DeleteHome(home))?;
     require_not_trashed(&home)?;
@@ -45,9 +49,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, path: &HomePath) -> Result<Arc<Home>, Re
             home.user
         )));
     }
-    home.former_name = Some(home.name.clone());
-    home.name = HomeName::generated(home.name.as_str(), home.id);
-    home.state = HomeState::Trashed(txn.now());
+    home.move_to_trash(txn.now());
     Ok(txn.put(EventKind::HomeTrashed, home))
 }
 
@@ -55,7 +57,11 @@ pub(crate) fn delete(txn: &mut Txn<'_>, path: &HomePath) -> Result<Arc<Home>, Re
 pub(crate) fn undelete(txn: &mut Txn<'_>, path: &HomePath, new_name: Option<&HomeName>) -> Applied {
     txn.authorize(Permission::ListHomes(Some(&path.user)))?;
     let state = txn.state();
-    let mut home = Home::clone(last_trashed(state, path).map_or_else(|| state.find_home(path), Ok)?);
+    let found = match last_trashed(state, path) {
+        Some(home) => home,
+        None => state.find_home(path)?,
+    };
+    let mut home = Home::clone(found);
     txn.authorize(Permission::DeleteHome(&home))?;
     state.require_recovered(&home)?;
     if !home.is_trashed() {
@@ -66,7 +72,7 @@ pub(crate) fn undelete(txn: &mut Txn<'_>, path: &HomePath, new_name: Option<&Hom
     }
 
     let owner = require_owner(state, &home)?;
-    check_limits(state, owner, true)?;
+    check_persistent_limits(state, owner)?;
     if state.is_only_in_stores(&home) {
         check_disk(state, owner, home.bytes.unwrap_or_default())?;
     }
@@ -75,15 +81,7 @@ pub(crate) fn undelete(txn: &mut Txn<'_>, path: &HomePath, new_name: Option<&Hom
     }
     let former_name = home.former_name.take();
     home.name = new_name.cloned().or(former_name).unwrap_or(home.name);
-    if state
-        .home_named(owner.id, &home.name)
-        .is_some_and(|other| other.id != home.id)
-    {
-        return Err(Rejection::AlreadyExists {
-            noun: RecordKind::Home,
-            name: home.name.to_string(),
-        });
-    }
+    require_free_name(state, owner.id, &home.name, home.id)?;
     home.state = HomeState::Persistent;
     Ok(txn.put(EventKind::HomeUndeleted, home).into())
 }

@@ -16,13 +16,13 @@ pub(super) fn emit(txn: &mut Txn<'_>, old: &Saves, new: &Saves) {
     if actions.is_empty() {
         actions.push((EventKind::HomeSaves, String::new()));
     }
-    // The subject of these events is only the id.
+    // The subject of these events is only the id, so the reason names the home and its owner.
     let home = txn
         .state()
         .home(&new.id)
         .map(|home| format!("{} of {}", home.name, home.user));
     let home = home.unwrap_or_default();
-    // Events stay in memory for an hour, and none shows the automatic history.
+    // Leave out the automatic history: no event shows it, and events stay in memory for an hour.
     let mut shown = new.clone();
     shown.history.automatic = Vec::new();
     let shown = Arc::new(shown);
@@ -81,7 +81,7 @@ fn actions(old: &Saves, new: &Saves) -> Vec<(EventKind, String)> {
     actions
 }
 
-fn snapshots_only_in<'a>(one: &'a Saves, other: &'a Saves) -> impl Iterator<Item = &'a Snapshot> {
-    let snapshots = one.history.snapshots.iter();
+fn snapshots_only_in<'a>(saves: &'a Saves, other: &'a Saves) -> impl Iterator<Item = &'a Snapshot> {
+    let snapshots = saves.history.snapshots.iter();
     snapshots.filter(|snapshot| !other.history.snapshots.contains(snapshot))
 }

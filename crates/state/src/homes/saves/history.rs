@@ -25,7 +25,7 @@ pub(super) fn record(saves: &mut Saves, save: &Save) {
         .iter()
         .rev()
         .take(RECENT_SAVES)
-        .map(|one| one.name.clone())
+        .map(|snapshot| snapshot.name.clone())
         .collect();
     for (period_ms, count) in [(HOUR_MS, HOURLY_SAVES), (DAY_MS, DAILY_SAVES)] {
         let periods = history.chunk_by(|a, b| a.save.at.0 / period_ms == b.save.at.0 / period_ms);
@@ -33,5 +33,5 @@ pub(super) fn record(saves: &mut Saves, save: &Save) {
         let earlier = periods.rev().skip(1).take(count);
         kept.extend(earlier.filter_map(|period| Some(period.last()?.name.clone())));
     }
-    history.retain(|one| kept.contains(&one.name));
+    history.retain(|snapshot| kept.contains(&snapshot.name));
 }

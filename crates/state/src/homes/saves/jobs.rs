@@ -17,8 +17,11 @@ use crate::store::txn::Txn;
 /// Task of an agent for a home. An old copy is removed before its agent gets the home again.
 #[derive(Clone, Copy)]
 pub(super) enum Role<'a> {
+    /// Rescues or deletes a copy that has had its state since this revision.
     Old(Revision, &'a OldCopy),
+    /// Saves the home.
     Writer,
+    /// Restores the home.
     Target(&'a Target),
 }
 
@@ -58,14 +61,15 @@ impl State {
             let rules = self
                 .save_rules(&home.record.template)
                 .unwrap_or_else(|| saves.profile.rules.clone());
+            let session = home.session.as_ref();
+            let is_session_waiting = session.is_some_and(|session| session.state.is_restoring());
             Some(HomeWork {
                 home_id: saves.id,
                 start_id,
                 interval_ms: rules.interval.unwrap_or(DEFAULT_SAVE_INTERVAL_MS),
                 due: self.is_job_due(&home, agent).then_some(saves.changed),
                 requested: saves.requests.requested,
-                awaited: !saves.requests.names.is_empty()
-                    || (home.session.as_ref()).is_some_and(|session| session.state.is_restoring()),
+                awaited: !saves.requests.names.is_empty() || is_session_waiting,
                 session_id: home.record.session.clone(),
                 user: home.record.user.clone(),
             })
@@ -85,28 +89,38 @@ impl State {
     /// Returns true if an agent must run a job without waiting for the interval.
     pub fn is_job_due(&self, home: &SavedHome, agent: &AgentId) -> bool {
         let saves = &home.saves;
-        let needs_repair = saves
-            .history
-            .latest
-            .as_ref()
-            .is_some_and(|save| !self.is_intact(save));
-        self.role_for(saves, agent).is_some_and(|role| match role {
+        let Some(role) = self.role_for(saves, agent) else {
+            return false;
+        };
+        match role {
             Role::Old(_, OldCopy::Unsaved(_)) => snapshots::has_room_for_rescue(saves),
-            // Until the repair, an old copy may be the last one.
-            Role::Old(_, OldCopy::Partial(_) | OldCopy::Former(_)) => !needs_repair,
-            Role::Writer => {
-                (saves.is_requested() && saves.requests.revert_to.is_none())
-                    || (saves.folder == Folder::Changed && self.is_quiet(home))
-                    || (saves.jobs.errors.contains_key(agent)
-                        && (saves.folder == Folder::Saved || saves.target().is_some()))
-                    || saves.jobs.is_late
-                    || needs_repair
-            }
-            // A save from before the move would cost a second restore, and its store may be lost.
+            // While the latest save cannot be read, an old copy may be the last copy of the files.
+            Role::Old(_, OldCopy::Partial(_) | OldCopy::Former(_)) => !self.is_latest_unreadable(saves),
+            Role::Writer => self.is_save_due(home),
+            // Wait for the requested save. A save from before the move would cost a second restore, and its store may be lost.
             Role::Target(_) => {
                 saves.transfer.is_restoring() && saves.history.latest.is_some() && !saves.is_requested()
             }
-        })
+        }
+    }
+
+    /// Returns true if the writer must save a home without waiting for the interval.
+    fn is_save_due(&self, home: &SavedHome) -> bool {
+        let saves = &home.saves;
+        // A user or a move waits for a save. A revert needs the save after the end of the program, which is the next case.
+        if saves.is_requested() && saves.requests.revert_to.is_none() {
+            return true;
+        }
+        // The program has ended, and its last changes are not saved yet.
+        if saves.folder == Folder::Changed && self.is_quiet(home) {
+            return true;
+        }
+        // The last job has failed. Retry if no periodic save will follow, or if the error blocks a move.
+        let has_failed = saves.jobs.errors.contains_key(&saves.writer);
+        if has_failed && (saves.folder == Folder::Saved || saves.target().is_some()) {
+            return true;
+        }
+        saves.jobs.is_late || self.is_latest_unreadable(saves)
     }
 
     /// Returns the job of an agent for a home. Unless the agent asks for a `periodic` save, that job must be due.
@@ -115,16 +129,19 @@ impl State {
         let role = self.role_for(saves, agent)?;
         let repository = saves.repository_of(role);
         let is_due = self.is_job_due(home, agent);
+        let is_periodic_save = periodic && matches!(role, Role::Writer);
+        if !is_due && !is_periodic_save {
+            return None;
+        }
+
         let duty = match role {
-            Role::Writer if is_due || periodic => Duty::Save {
+            Role::Writer => Duty::Save {
                 base: (saves.history.latest.as_ref())
                     .filter(|save| Some(&save.repository) == repository)
                     .map(|save| save.id.clone()),
                 last: self.is_quiet(home),
                 verify: saves.requests.revert_to.is_some(),
             },
-            Role::Writer => return None,
-            _ if !is_due => return None,
             Role::Old(_, OldCopy::Partial(transfer)) => Duty::Cancel(*transfer),
             Role::Old(_, OldCopy::Former(save)) => Duty::Discard(save.clone()),
             Role::Old(_, OldCopy::Unsaved(_)) => Duty::Save {
@@ -139,7 +156,7 @@ impl State {
             },
         };
         let mut job = self.job_with(home, duty, repository);
-        // A rescue saves whatever is there.
+        // An old copy needs no origin, because a rescue must save an outdated folder, too.
         if !matches!(role, Role::Old(..)) {
             job.origin = saves.required_origin().unwrap_or_default();
         }
@@ -169,8 +186,10 @@ impl State {
         }
     }
 
-    /// Returns the lines that decide which files a job ignores. A change of the template that saves more applies immediately. One that
-    /// saves less waits for the next start, or it would drop files from homes that no one is looking at.
+    /// Returns the lines that decide which files a job ignores. A line with `!` includes files again.
+    ///
+    /// A change of the template that saves more applies immediately. A change that saves less waits for the next start, so that
+    /// idle homes do not lose files unnoticed.
     fn exclusions(&self, home: &SavedHome) -> Vec<String> {
         let at_start = &home.saves.profile.rules.exclude;
         let Some(now) = self.save_rules(&home.record.template) else {
@@ -230,11 +249,12 @@ pub(crate) fn prepare(txn: &mut Txn<'_>, agent: &AgentId, id: HomeId) -> Applied
         return Ok(Outcome::Stale);
     }
     let current = home.saves.repository_of(role);
-    let mut is_changed = home
-        .record
-        .user_id
-        .is_some_and(|user| quota::make_room(txn, user));
+    let mut is_changed = match home.record.user_id {
+        Some(owner) => quota::make_room(txn, owner),
+        None => false,
+    };
 
+    // Read the home again, because making room may have shortened its history.
     let home = txn.state().saved_home(id).expect("making room deletes no home");
     if current.is_none_or(|id| !txn.state().takes_saves(id, &home.saves)) {
         is_changed |= change(txn, &home.saves, |txn, saves| {

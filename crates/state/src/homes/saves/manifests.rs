@@ -49,7 +49,7 @@ pub struct ManifestRecords {
 pub enum ManifestJob {
     /// Propose the stored manifest as [`Operation::AdoptManifest`](crate::Operation::AdoptManifest).
     Adopt(Manifest),
-    /// Store this one.
+    /// Write this manifest to the store.
     Write(Manifest),
 }
 
@@ -66,26 +66,30 @@ impl Manifest {
 }
 
 impl State {
-    /// Returns the job of a store that has this manifest of a home, or none.
+    /// Returns the job of a store for a home. `stored` is the home's manifest in that store, if there is one.
     pub fn manifest_job(&self, id: HomeId, stored: Option<&Manifest>) -> Option<ManifestJob> {
         match stored {
             // Another node that shares the store is ahead.
             Some(stored) if stored.version.revision > self.revision() => return None,
-            Some(stored) if self.lacks(stored) => return Some(ManifestJob::Adopt(stored.clone())),
+            Some(stored) if self.should_adopt(stored) => return Some(ManifestJob::Adopt(stored.clone())),
             Some(_) | None => {}
         }
-        // The record may be outdated, and would win after another restore.
+        // Write nothing during the wait: the records may be outdated, and their manifest would win after another restore.
         if self.is_waiting_for_stores(id) {
             return None;
         }
         let records = self.manifest_records(id);
         let version = self.version()?;
         let is_current = match stored.filter(|stored| stored.records.is_some()) {
-            // Under the id of a former cluster, the next restore would take it for one that this cluster has missed.
+            // A former cluster's manifest is rewritten even if its records are equal. After the next restore, it would look like
+            // a manifest that this cluster has missed.
             Some(stored) => stored.records == records && stored.version.cluster == version.cluster,
             None => records.is_none(),
         };
-        (!is_current).then_some(ManifestJob::Write(Manifest { id, version, records }))
+        if is_current {
+            return None;
+        }
+        Some(ManifestJob::Write(Manifest { id, version, records }))
     }
 
     /// Returns the homes whose manifests may differ from those of an earlier state.
@@ -95,7 +99,9 @@ impl State {
             .collect();
         let records = changed(earlier.homes(), self.homes()).map(|home| home.id);
         homes.extend(records.filter(|id| self.saves(id).is_some()));
-        homes.extend(changed(earlier.repositories(), self.repositories()).flat_map(|one| &one.homes));
+        homes.extend(
+            changed(earlier.repositories(), self.repositories()).flat_map(|repository| &repository.homes),
+        );
         homes
     }
 
@@ -114,12 +120,14 @@ impl State {
         Some(Box::new(ManifestRecords {
             home: Home::clone(self.home(&id)?),
             saves,
-            repositories: repositories.map(|one| Repository::clone(one)).collect(),
+            repositories: repositories
+                .map(|repository| Repository::clone(repository))
+                .collect(),
         }))
     }
 
     /// Returns true if a manifest of a former cluster has something that the log should adopt.
-    fn lacks(&self, manifest: &Manifest) -> bool {
+    fn should_adopt(&self, manifest: &Manifest) -> bool {
         let Manifest { id, version, records } = manifest;
         let Some(restored) = self.restored() else {
             return false;
@@ -136,18 +144,25 @@ impl State {
 
         let known = self.known_version(restored, *id);
         let is_newer = version.revision > known.revision;
-        match records {
-            // After the wait, the owner may have worked in the home again.
-            None => is_newer && self.is_waiting_for_stores(*id) && self.home(id).is_some(),
-            Some(_) if is_newer => true,
-            // The log descends from this manifest.
-            Some(_) if version.cluster == known.cluster => false,
-            // An earlier restore has missed this store. A newer manifest would drop the snapshot, so that follows the wait.
-            Some(records) => {
-                let latest = records.saves.history.latest.as_ref();
-                !self.is_waiting_for_stores(*id) && latest.is_some_and(|save| !self.keeps_descendant_of(save))
-            }
+        let Some(records) = records else {
+            // A tombstone counts only during the wait. Afterwards, the owner may have worked in the home again.
+            return is_newer && self.is_waiting_for_stores(*id) && self.home(id).is_some();
+        };
+        if is_newer {
+            return true;
         }
+        // The log descends from this manifest.
+        if version.cluster == known.cluster {
+            return false;
+        }
+
+        // An earlier restore has missed this store, so its last save may have to become a snapshot. Do that after the wait,
+        // because adopting a newer manifest during the wait would drop the snapshot.
+        if self.is_waiting_for_stores(*id) {
+            return false;
+        }
+        let latest = records.saves.history.latest.as_ref();
+        latest.is_some_and(|save| !self.keeps_descendant_of(save))
     }
 
     /// Returns the newest state of a former cluster whose view of a home the log includes.
@@ -163,7 +178,7 @@ impl State {
         let homes = self
             .repository(&save.repository)
             .into_iter()
-            .flat_map(|one| &one.homes);
+            .flat_map(|repository| &repository.homes);
         let mut kept = homes
             .filter_map(|id| self.saves(id))
             .flat_map(|saves| saves.kept());

@@ -9,9 +9,10 @@
 //! `sessions::transfers` chooses targets and starts the sessions. Invariant: until step 3, the writer's files are untouched, so
 //! each failure can return to them.
 
-use regent_types::{AgentId, Time};
+use regent_types::{AgentId, Revision, Time};
 
-use super::record::{Folder, OldCopy, Save, Saves, SnapshotKind};
+use super::record::{Folder, Save, Saves};
+use super::snapshots::Label;
 use super::stores::placement::Protection;
 use super::{SavedHome, change, snapshots};
 use crate::homes::put;
@@ -27,18 +28,23 @@ pub(crate) fn aim(txn: &mut Txn<'_>, saves: &Saves, agent: Option<&AgentId>) {
     change(txn, saves, |txn, saves| saves.set_target(agent, txn.revision()));
 }
 
-/// Lets the home of a session move to the agent on which that was placed. Returns false if the session need not wait.
+/// Lets the home of a session move to the agent on which the session was placed. Returns false if the session need not wait.
 pub(crate) fn fetch(txn: &mut Txn<'_>, session: &Session, agent: &AgentId) -> bool {
     let Some(saves) = txn.state().saves_of_session(session) else {
         return false;
     };
-    if saves.is_enabled() && txn.state().is_waiting_for_stores(saves.id) {
+    if !saves.is_enabled() {
+        return false;
+    }
+    // After a restore, a store may still name another writer or a newer save. So the session waits even on the known writer.
+    if txn.state().is_waiting_for_stores(saves.id) {
         aim(txn, &saves, Some(agent));
         return true;
     }
-    if !saves.is_enabled() || saves.is_ready_on(agent) {
+    if saves.is_ready_on(agent) {
         return false;
     }
+
     // Placement has decided that an offline writer need not be awaited.
     let writer = txn.state().agent(&saves.writer);
     let is_abandoned = saves.is_abandoned || writer.is_none_or(|writer| !writer.is_online());
@@ -64,50 +70,62 @@ pub(crate) fn postpone(txn: &mut Txn<'_>, saves: &Saves, ms: u64) {
 pub(crate) fn hand_over(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) {
     change(txn, &home.saves, |txn, saves| {
         fall_back(txn, &home.record, saves);
-        let former = std::mem::replace(&mut saves.writer, agent.clone());
-        if former != *agent {
-            saves.jobs.errors.remove(&former);
-            let writers = &mut saves.history.former_writers;
-            writers.retain(|writer| *writer != former);
-            writers.push(former.clone());
-            writers.drain(..writers.len().saturating_sub(MAX_OLD_COPIES));
-            saves.leave(
-                former,
-                OldCopy::Former(saves.history.held.clone()),
-                txn.revision(),
-            );
-        }
-        saves.folder = Folder::Saved;
-        saves.is_abandoned = false;
-        saves.history.held = saves.history.latest.as_ref().map(|save| save.id.clone());
-        saves.jobs.based = txn.revision();
-        saves.jobs.progress = None;
-        saves.jobs.origin = saves.target().map(|target| target.origin).unwrap_or_default();
-        saves.jobs.reader = None;
-        saves.transfer.finish();
+        saves.set_writer(agent, txn.revision());
+        saves.finish_move(txn.revision());
     });
     let mut record = Home::clone(&home.record);
     record.files = Files::Created(agent.clone());
     put(txn, record);
 }
 
+impl Saves {
+    /// Makes an agent the writer, and the folder of the previous writer an old copy.
+    fn set_writer(&mut self, agent: &AgentId, revision: Revision) {
+        // After a revert or the loss of its files, the writer was its own target.
+        if self.writer == *agent {
+            return;
+        }
+        let former = std::mem::replace(&mut self.writer, agent.clone());
+        self.jobs.errors.remove(&former);
+
+        let writers = &mut self.history.former_writers;
+        writers.retain(|writer| *writer != former);
+        writers.push(former.clone());
+        writers.drain(..writers.len().saturating_sub(MAX_OLD_COPIES));
+
+        self.add_former_copy(former, revision);
+    }
+
+    /// Records that the new writer has the latest save. Call this after `set_writer`, which needs the previous `history.held`.
+    fn finish_move(&mut self, revision: Revision) {
+        self.folder = Folder::Saved;
+        self.is_abandoned = false;
+        self.history.held = self.history.latest.as_ref().map(|save| save.id.clone());
+        self.jobs.based = revision;
+        self.jobs.progress = None;
+        self.jobs.origin = self.target().map(|target| target.origin).unwrap_or_default();
+        self.jobs.reader = None;
+        self.transfer.finish();
+    }
+}
+
 /// Returns true if the folder of a home is not needed while that is in the trash.
 pub(crate) fn can_drop_folder(state: &State, saves: &Saves) -> bool {
-    // The time matters only for the choice of new stores.
-    let is_safe = |save| state.is_intact(save) && state.store_map(0).protection(save) >= Protection::Mirrored;
-    saves.is_enabled() && saves.folder == Folder::Saved && saves.history.latest.as_ref().is_some_and(is_safe)
+    if !saves.is_enabled() || saves.folder != Folder::Saved {
+        return false;
+    }
+    let Some(latest) = &saves.history.latest else {
+        return false;
+    };
+    // Any time will do for the store map: it affects only the choice of new stores.
+    state.is_intact(latest) && state.store_map(0).protection(latest) >= Protection::Mirrored
 }
 
 /// Lets the writer delete its folder, after it has compared that with the last save.
 pub(crate) fn drop_folder(txn: &mut Txn<'_>, saves: &Saves) {
     change(txn, saves, |txn, saves| {
-        saves.leave(
-            saves.writer.clone(),
-            OldCopy::Former(saves.history.held.clone()),
-            txn.revision(),
-        );
-        saves.folder = Folder::Missing;
-        saves.jobs.based = txn.revision();
+        saves.add_former_copy(saves.writer.clone(), txn.revision());
+        saves.mark_folder_missing(txn.revision());
     });
 }
 
@@ -115,13 +133,15 @@ pub(crate) fn drop_folder(txn: &mut Txn<'_>, saves: &Saves) {
 pub(crate) fn lose_files(txn: &mut Txn<'_>, home: &SavedHome) {
     change(txn, &home.saves, |txn, saves| {
         fall_back(txn, &home.record, saves);
-        saves.folder = Folder::Missing;
         saves.jobs.errors.remove(&saves.writer);
-        saves.jobs.based = txn.revision();
+        saves.mark_folder_missing(txn.revision());
     });
 }
 
-/// Gives up the changes since the restore point. Of the last exact save and a newer one, the other becomes a snapshot.
+/// Gives up the changes since the restore point, and leaves a note for the owner.
+///
+/// The restore point is either the latest save or the last exact save. If the two differ, the save that was not chosen becomes a
+/// snapshot.
 fn fall_back(txn: &mut Txn<'_>, home: &Home, saves: &mut Saves) {
     if saves.folder != Folder::Changed {
         return;
@@ -136,13 +156,14 @@ fn fall_back(txn: &mut Txn<'_>, home: &Home, saves: &mut Saves) {
     if point.is_partial {
         notes.push("it lacks files that could not be saved".to_owned());
     }
+
     let latest = saves.history.latest.replace(point.clone());
     if let Some(newer) = latest.filter(|latest| *latest != point) {
-        let place = snapshots::offer(txn, home, saves, (SnapshotKind::Undo, "inexact"), newer);
+        let place = snapshots::offer(txn, home, saves, Label::Inexact, newer);
         notes.push(format!("a newer save, during which files changed, is in {place}"));
     } else if !point.is_exact {
         if let Some(exact) = saves.history.exact.take() {
-            let place = snapshots::offer(txn, home, saves, (SnapshotKind::Undo, "exact"), exact);
+            let place = snapshots::offer(txn, home, saves, Label::Exact, exact);
             notes.push(format!("the last save of one moment is in {place}"));
         }
         notes.push(match saves.history.changing.as_str() {
@@ -159,15 +180,23 @@ pub(crate) fn substitute<'a>(state: &State, saves: &'a Saves) -> Option<&'a Save
     if saves.writer_has_files() && !saves.is_abandoned {
         return None;
     }
+
     let point = saves.restore_point()?;
     let mirrors = &state.repository(&point.repository)?.mirrors;
     let mut remaining = state.stores().filter_map(|(_, store)| mirrors.get(&store.id));
     if remaining.any(|mirror| mirror.head.saves >= point.number) {
         return None;
     }
-    let mut earlier = saves.history.automatic.iter().rev().map(|one| &one.save);
-    earlier.find(|save| {
-        save.at <= point.at && state.is_intact(save) && (save.is_exact || !saves.profile.rules.needs_exact)
+
+    let mut newest_first = saves
+        .history
+        .automatic
+        .iter()
+        .rev()
+        .map(|snapshot| &snapshot.save);
+    newest_first.find(|save| {
+        let fits_rules = save.is_exact || !saves.profile.rules.needs_exact;
+        save.at <= point.at && state.is_intact(save) && fits_rules
     })
 }
 
@@ -180,12 +209,11 @@ pub(crate) fn use_substitute(txn: &mut Txn<'_>, home: &SavedHome, save: Save) {
         ));
         saves.history.exact = save.is_exact.then(|| save.clone());
         if let Some(lost) = saves.history.latest.replace(save) {
-            snapshots::offer(txn, &home.record, saves, (SnapshotKind::Undo, "lost"), lost);
+            snapshots::offer(txn, &home.record, saves, Label::Lost, lost);
         }
-        // If the writer returns, its folder is the only copy of that save, and must be rescued.
+        // If the writer returns, its folder is the only copy of the lost save. Without `held`, the folder is rescued.
         saves.history.held = None;
-        saves.folder = Folder::Missing;
-        saves.jobs.based = txn.revision();
+        saves.mark_folder_missing(txn.revision());
     });
 }
 

@@ -21,8 +21,12 @@ impl State {
         let Some(quota) = self.quota_at_limit(payer) else {
             return false;
         };
-        let first_uploads = self.paid_by(payer).filter(|one| one.head.saves == 0);
-        !self.is_replacement(repository) || sum(first_uploads) >= quota
+        if !self.is_replacement(repository) {
+            return true;
+        }
+        // A replacement frees space once its first save is complete. All unfinished first saves share one extra quota.
+        let first_uploads = self.paid_by(payer).filter(|other| other.head.saves == 0);
+        total_bytes(first_uploads) >= quota
     }
 
     /// Returns true if a user is at her limit, and a new repository would free at least half of this one.
@@ -42,12 +46,17 @@ impl State {
             .history
             .snapshots
             .iter()
-            .any(|one| one.save.repository == repository.id);
+            .any(|snapshot| snapshot.save.repository == repository.id);
+        // A snapshot or another home would keep the old repository, so no space would return.
+        if has_snapshot || repository.homes.len() != 1 {
+            return false;
+        }
         // The owner may have deleted files since the last save, to get below a new quota.
         let next_size = latest.bytes.min(quota).max(MIN_REPOSITORY_BYTES);
-        !has_snapshot && repository.homes.len() == 1 && repository.bytes / 2 > next_size
+        repository.bytes / 2 > next_size
     }
 
+    /// Returns true if a repository has no save yet, and its home's previous repository is worth replacing.
     fn is_replacement(&self, new: &Repository) -> bool {
         let Some(saves) = new.homes.first().and_then(|home| self.saves(home)) else {
             return false;
@@ -64,14 +73,15 @@ impl State {
     pub fn quota_at_limit(&self, payer: Option<UserId>) -> Option<u64> {
         let user = self.users().values().find(|user| Some(user.id) == payer)?;
         let quota = user.quota.disk?.max(MIN_REPOSITORY_BYTES);
-        (sum(self.paid_by(payer)) >= quota.saturating_mul(STORE_QUOTA_FACTOR)).then_some(quota)
+        let is_at_limit = total_bytes(self.paid_by(payer)) >= quota.saturating_mul(STORE_QUOTA_FACTOR);
+        is_at_limit.then_some(quota)
     }
 
     fn paid_by(&self, payer: Option<UserId>) -> impl Iterator<Item = &Repository> {
         self.repositories()
             .values()
             .map(AsRef::as_ref)
-            .filter(move |one| one.payer == payer)
+            .filter(move |repository| repository.payer == payer)
     }
 }
 
@@ -85,6 +95,8 @@ pub(super) fn make_room(txn: &mut Txn<'_>, user: UserId) -> bool {
         .homes_of_user(user)
         .filter_map(|home| state.saves(&home.id).cloned())
         .collect();
+
+    // Drop the automatic saves in repositories that nothing else needs. `change` then marks those for deletion.
     let mut needed = BTreeSet::new();
     for saves in &homes {
         let mut without_history = Saves::clone(saves);
@@ -97,17 +109,20 @@ pub(super) fn make_room(txn: &mut Txn<'_>, user: UserId) -> bool {
             saves
                 .history
                 .automatic
-                .retain(|one| needed.contains(&one.save.repository));
+                .retain(|snapshot| needed.contains(&snapshot.save.repository));
         });
     }
 
-    // They stop counting now, so that an offline store cannot keep her at the limit.
+    // The marked repositories stop counting now, so that an offline store cannot keep the user at the limit.
     let now = txn.now();
     let retired = txn
         .state()
         .paid_by(Some(user))
-        .filter(|one| one.delete_at.is_some());
-    for id in retired.map(|one| one.id.clone()).collect::<Vec<_>>() {
+        .filter(|repository| repository.delete_at.is_some());
+    for id in retired
+        .map(|repository| repository.id.clone())
+        .collect::<Vec<_>>()
+    {
         is_changed |= stores::update(txn, &id, |repository| {
             repository.delete_at = Some(now.after(0));
             repository.payer = None;
@@ -116,6 +131,8 @@ pub(super) fn make_room(txn: &mut Txn<'_>, user: UserId) -> bool {
     is_changed
 }
 
-fn sum<'a>(repositories: impl Iterator<Item = &'a Repository>) -> u64 {
-    repositories.map(|one| one.bytes).fold(0, u64::saturating_add)
+fn total_bytes<'a>(repositories: impl Iterator<Item = &'a Repository>) -> u64 {
+    repositories
+        .map(|repository| repository.bytes)
+        .fold(0, u64::saturating_add)
 }

@@ -60,9 +60,8 @@ impl Saves {
 
     /// Returns true if a session can start on this agent without a restore.
     pub(crate) fn is_ready_on(&self, agent: &AgentId) -> bool {
-        self.writer == *agent
-            && self.requests.revert_to.is_none()
-            && (self.writer_has_files() || self.history.latest.is_none())
+        let needs_restore = !self.writer_has_files() && self.history.latest.is_some();
+        self.writer == *agent && self.requests.revert_to.is_none() && !needs_restore
     }
 
     /// Returns the lowest origin of a folder with the current files. Without saves, the folder is all that there is.
@@ -128,8 +127,13 @@ impl Saves {
 
     /// Returns a warning while the writer is three intervals behind.
     pub fn lateness(&self) -> Option<String> {
-        self.jobs.is_late.then(|| format!(
-"agent {} has not finished a save for three intervals; if that lasts, exclude files or raise `saveInterval`", self.writer))
+        if !self.jobs.is_late {
+            return None;
+        }
+        Some(format!(
+            "agent {} has not finished a save for three intervals; if that lasts, exclude files or raise `saveInterval`",
+            self.writer
+        ))
     }
 
     /// Returns the agents that have a copy, or are getting one.
@@ -266,7 +270,7 @@ pub struct SaveJobs {
     pub based: Revision,
     /// Last start of a program. A job with an older ticket does not have all files.
     pub started: Revision,
-    /// Origin that the writer has last reported for its folder.
+    /// Origin that the writer has last reported: the ticket of its folder's last save or restore.
     pub origin: Revision,
     /// Agent that serves exports because the writer was offline at the last request. Ends with the next save or move.
     pub reader: Option<AgentId>,
@@ -281,13 +285,13 @@ pub struct SaveJobs {
 /// Relation of the writer's files to the latest save.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Folder {
-    /// They may be newer.
+    /// The files may be newer than the save.
     Changed,
-    /// They were saved after the last program had ended.
+    /// The files were saved after the last program had ended.
     Saved,
-    /// The writer does not have them. If it finds some, it rescues them.
+    /// The writer does not have the current files. If it finds some, it rescues them.
     Missing,
-    /// They are in a snapshot, and a restore may overwrite them.
+    /// The files are in a snapshot, and a restore may overwrite them.
     Reverted,
 }
 
@@ -324,7 +328,7 @@ pub enum SnapshotKind {
     Named,
     /// Committed at some time, and kept by the rule of `history`.
     Automatic,
-    /// State before a step back.
+    /// Set aside by a revert, or by the fallback to a save after a loss.
     Undo,
     /// Files of a machine that has returned.
     Rescued,

@@ -7,7 +7,8 @@ use regent_types::{AgentId, HomeId, RepositoryId, Revision, SaveId};
 use serde::{Deserialize, Serialize};
 
 use super::jobs::{Role, outdated};
-use super::record::{Folder, OldCopy, Save, Saves, SnapshotKind};
+use super::record::{Folder, OldCopy, Save, Saves};
+use super::snapshots::Label;
 use super::stores::mirrors::Upload;
 use super::{SavedHome, change, history, moves, snapshots, stores};
 use crate::limits::cut;
@@ -55,14 +56,14 @@ pub enum JobResult {
 }
 
 impl JobResult {
-    /// Returns the reason why a job has failed that did not expect this result.
+    /// Returns the error text for a failure, or for a result that does not fit the agent's role.
     fn as_error(&self) -> &str {
         match self {
             Self::Failed { error, .. }
             | Self::Saved {
                 skipped: Some(error), ..
             } => error,
-            // It may be the writer's own folder.
+            // On a shared storage that was not declared, a target finds the writer's own folder.
             Self::Found => "it already has files of this home; if agents share a storage, set --home-storage",
             Self::Missing => {
                 "it does not find the current files; `regent session restart` restores the last save"
@@ -119,9 +120,9 @@ pub(crate) fn apply(txn: &mut Txn<'_>, op: &ReportJob) -> Result<Reported, Rejec
         }
         saves.jobs.progress.take_if(|(agent, _)| *agent == op.agent);
         match report.role {
-            Role::Writer => report.of_writer(txn, saves),
-            Role::Target(_) => report.of_target(txn, saves),
-            Role::Old(_, copy) => rescued_as = report.of_old_copy(txn, saves, copy),
+            Role::Writer => report.apply_to_writer(txn, saves),
+            Role::Target(_) => report.apply_to_target(txn, saves),
+            Role::Old(_, copy) => rescued_as = report.apply_to_old_copy(txn, saves, copy),
         }
     });
     Ok(match rescued_as {
@@ -154,15 +155,19 @@ impl<'a> Report<'a> {
             Role::Writer => saves.jobs.based,
             Role::Target(target) => target.since,
         };
+        // The job is from before the agent got its current task, or its ticket was never issued.
         if op.ticket < since || op.ticket >= txn.revision() {
             return None;
         }
+
         let repository = saves
             .repository_of(role)
             .filter(|id| op.repository.as_ref() == Some(id));
+        // The damage is in a repository that the role no longer uses.
         if repository.is_none() && matches!(op.result, JobResult::Failed { damaged: true, .. }) {
             return None;
         }
+
         let mut report = Self {
             op,
             home,
@@ -201,7 +206,7 @@ impl<'a> Report<'a> {
         Some(report)
     }
 
-    /// Returns false if the repository stays the same.
+    /// Records the stored bytes, the upload and any damage in the repository. Returns false if it stays the same.
     fn update_repository(&self, txn: &mut Txn<'_>) -> bool {
         let Some(id) = self.repository else {
             return false;
@@ -219,7 +224,7 @@ impl<'a> Report<'a> {
         })
     }
 
-    fn of_writer(&self, txn: &Txn<'_>, saves: &mut Saves) {
+    fn apply_to_writer(&self, txn: &Txn<'_>, saves: &mut Saves) {
         if let Some(save) = &self.save {
             saves.jobs.errors.remove(&self.op.agent);
             saves.jobs.is_late = false;
@@ -229,42 +234,45 @@ impl<'a> Report<'a> {
                 return;
             }
         }
+
         drop_failed_upload(txn.state(), saves);
-        // The error would look like the answer to the later request.
+        // A save was requested after this job began. Ignore the error, which would look like the answer to that request.
         if self.op.ticket < saves.requests.requested {
             return;
         }
         self.set_error(saves, self.op.result.as_error());
         saves.requests.names.clear();
+        // The save after the end of the program has failed. Cancel a revert, which must not overwrite unsaved files.
         if self.has_all_files {
             saves.requests.revert_to = None;
         }
     }
 
-    /// Makes a save of the writer the latest one.
+    /// Commits a save of the writer, and answers the requests that wait for it.
     fn commit(&self, txn: &Txn<'_>, saves: &mut Saves, save: &Save) {
-        let is_last = self.has_all_files
-            && save.is_exact
-            && matches!(
-                self.op.result,
-                JobResult::Saved {
-                    last: true,
-                    skipped: None,
-                    ..
-                }
-            );
+        let is_reported_as_last = matches!(
+            self.op.result,
+            JobResult::Saved {
+                last: true,
+                skipped: None,
+                ..
+            }
+        );
+        let is_last = self.has_all_files && save.is_exact && is_reported_as_last;
         if is_last {
             saves.folder = Folder::Saved;
         }
-        if saves.is_requested() && (is_last || self.op.ticket >= saves.requests.requested) {
+
+        // A job from before a request answers it only if the files cannot have changed since.
+        let began_after_request = self.op.ticket >= saves.requests.requested;
+        let answers_request = saves.is_requested() && (is_last || began_after_request);
+        let latest = saves.history.latest.as_ref();
+        let is_unchanged =
+            latest.is_some_and(|latest| latest.id == save.id && latest.is_partial == save.is_partial);
+        if answers_request {
             saves.requests.answered = txn.revision();
             snapshots::complete(saves, save);
-        } else if saves
-            .history
-            .latest
-            .as_ref()
-            .is_some_and(|latest| latest.id == save.id && latest.is_partial == save.is_partial)
-        {
+        } else if is_unchanged {
             // An unchanged home needs no entry in the log.
             return;
         }
@@ -273,6 +281,11 @@ impl<'a> Report<'a> {
         if self.op.upload.is_some() && !self.home.record.is_temporary() {
             history::record(saves, save);
         }
+        self.set_latest(txn, saves, save);
+    }
+
+    /// Makes a save the current state of the home. Jobs that began before can no longer commit.
+    fn set_latest(&self, txn: &Txn<'_>, saves: &mut Saves, save: &Save) {
         if save.is_exact {
             saves.history.exact = Some(save.clone());
         } else {
@@ -289,7 +302,7 @@ impl<'a> Report<'a> {
         saves.jobs.origin = saves.jobs.origin.max(self.op.origin);
     }
 
-    fn of_target(&self, txn: &Txn<'_>, saves: &mut Saves) {
+    fn apply_to_target(&self, txn: &Txn<'_>, saves: &mut Saves) {
         let ReportJob {
             agent,
             ticket,
@@ -302,6 +315,7 @@ impl<'a> Report<'a> {
                 saves.jobs.errors.remove(agent);
                 saves.transfer.restore_succeeded(*ticket, self.op.origin);
             }
+            // The target has files from an earlier use of the home. They are rescued or deleted before the restore.
             JobResult::Found if is_writer || txn.state().may_have_had(agent, saves) => {
                 saves.jobs.errors.remove(agent);
                 self.set_old_copy(txn, saves, OldCopy::Former(saves.history.held.clone()));
@@ -319,11 +333,8 @@ impl<'a> Report<'a> {
             | JobResult::Saved { .. } => {
                 self.set_error(saves, result.as_error());
                 // Another target helps only if the save can be read.
-                if self.repository.is_some()
-                    && saves
-                        .to_transfer()
-                        .is_some_and(|save| txn.state().is_intact(save))
-                {
+                let is_readable = |save: &Save| txn.state().is_intact(save);
+                if self.repository.is_some() && saves.to_transfer().is_some_and(is_readable) {
                     saves.transfer.restore_failed(txn.now());
                 }
             }
@@ -331,26 +342,23 @@ impl<'a> Report<'a> {
     }
 
     /// Returns the place of the files if they were rescued.
-    fn of_old_copy(&self, txn: &mut Txn<'_>, saves: &mut Saves, copy: &OldCopy) -> Option<String> {
+    fn apply_to_old_copy(&self, txn: &mut Txn<'_>, saves: &mut Saves, copy: &OldCopy) -> Option<String> {
         saves.jobs.errors.remove(&self.op.agent);
         let has_room = snapshots::has_room_for_rescue(saves);
         if let Some(save) = &self.save
             && has_room
         {
+            // The rescue is complete. The agent's next job compares the copy with this save, and deletes it.
             self.set_old_copy(txn, saves, OldCopy::Former(Some(save.id.clone())));
-            let label = (SnapshotKind::Rescued, "rescued");
-            return Some(snapshots::offer(
-                txn,
-                &self.home.record,
-                saves,
-                label,
-                save.clone(),
-            ));
+            let place = snapshots::offer(txn, &self.home.record, saves, Label::Rescued, save.clone());
+            return Some(place);
         }
+
         match (&self.op.result, copy) {
             (JobResult::Missing, _) => {
                 saves.old_copies.remove(&self.op.agent);
             }
+            // The copy differs from its save, so the agent has kept it for a rescue.
             (JobResult::Found, OldCopy::Former(_)) => {
                 self.set_old_copy(txn, saves, OldCopy::Unsaved(None));
                 if !has_room {

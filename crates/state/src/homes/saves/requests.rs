@@ -11,7 +11,7 @@ use super::record::{Folder, Save, Saves, SnapshotKind};
 use super::snapshots::{self, find, of_kind};
 use super::{SavedHome, change};
 use crate::homes::record::{Files, Home, HomeState};
-use crate::homes::{HomePath, check_limits, require_chosen, require_not_trashed};
+use crate::homes::{HomePath, check_persistent_limits, require_chosen, require_not_trashed};
 use crate::limits::{MAX_SNAPSHOTS, MAX_SNAPSHOTS_EACH};
 use crate::outcome::Rejection;
 use crate::policy::{Permission, confinement, has_limits};
@@ -91,8 +91,10 @@ pub(crate) fn save(
         require_online(state, saves)?;
     }
     if let Some(name) = name {
-        check_new(state, require_owner(state, &home.record)?, saves, name)?;
+        check_new_snapshot(state, require_owner(state, &home.record)?, saves, name)?;
     }
+
+    // If no further save can come, the restore point answers the request at once.
     let current = if saves.is_final() {
         Some(state.require_save(saves, None)?)
     } else {
@@ -180,7 +182,7 @@ pub(crate) fn copy(
             name: name.to_string(),
         });
     }
-    check_limits(state, owner, true)?;
+    check_persistent_limits(state, owner)?;
     check_disk(state, owner, save.bytes)?;
     let new = Home {
         id: txn.next_home_id(),
@@ -215,7 +217,7 @@ pub(crate) fn read(
     Ok(())
 }
 
-/// Clears the last error, so that the next one is the answer.
+/// Requests a save. Clears the writer's last error, which would look like the answer to this request.
 fn ask_for_save(saves: &mut Saves, revision: Revision) {
     saves.requests.requested = revision;
     saves.jobs.errors.remove(&saves.writer);
@@ -250,8 +252,13 @@ fn require_online(state: &State, Saves { writer, .. }: &Saves) -> Result<(), Rej
 }
 
 /// Rejects a new snapshot if its name is taken, or if it exceeds a limit.
-fn check_new(state: &State, owner: &User, saves: &Saves, name: &SnapshotName) -> Result<(), Rejection> {
-    if find(saves, name).is_ok() || saves.requests.names.contains(name) {
+fn check_new_snapshot(
+    state: &State,
+    owner: &User,
+    saves: &Saves,
+    name: &SnapshotName,
+) -> Result<(), Rejection> {
+    if snapshots::is_name_taken(saves, name) {
         return Err(Rejection::AlreadyExists {
             noun: RecordKind::Saves,
             name: name.to_string(),
@@ -261,8 +268,9 @@ fn check_new(state: &State, owner: &User, saves: &Saves, name: &SnapshotName) ->
     let homes = state
         .homes_of_user(owner.id)
         .filter_map(|home| state.saves(&home.id));
-    let all: usize = homes.map(|saves| count(saves)).sum();
-    if count(saves) >= MAX_SNAPSHOTS || (has_limits(owner.role) && all >= MAX_SNAPSHOTS_EACH) {
+    let of_owner: usize = homes.map(|saves| count(saves)).sum();
+    let is_owner_at_limit = has_limits(owner.role) && of_owner >= MAX_SNAPSHOTS_EACH;
+    if count(saves) >= MAX_SNAPSHOTS || is_owner_at_limit {
         return Err(Rejection::QuotaExceeded(format!(
             "a home can have {MAX_SNAPSHOTS} snapshots, and a user {MAX_SNAPSHOTS_EACH}; `regent home delete NAME@SNAPSHOT` deletes one"
         )));

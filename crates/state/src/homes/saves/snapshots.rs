@@ -16,15 +16,49 @@ use crate::outcome::Rejection;
 use crate::store::tables::RecordKind;
 use crate::store::txn::Txn;
 
+/// Reason for a snapshot that no user has requested. Decides its kind and the beginning of its name.
+#[derive(Clone, Copy)]
+pub(super) enum Label {
+    /// Files that a revert replaces.
+    BeforeRevert,
+    /// Latest save of a home that fell back to an earlier, exact save.
+    Inexact,
+    /// Last exact save of a home that fell back to a later, inexact save.
+    Exact,
+    /// Latest save of a home that fell back to an earlier save, because stores are lost.
+    Lost,
+    /// Files from an agent or a store that has returned.
+    Rescued,
+}
+
+impl Label {
+    fn kind(self) -> SnapshotKind {
+        match self {
+            Self::BeforeRevert | Self::Inexact | Self::Exact | Self::Lost => SnapshotKind::Undo,
+            Self::Rescued => SnapshotKind::Rescued,
+        }
+    }
+
+    pub(super) fn prefix(self) -> &'static str {
+        match self {
+            Self::BeforeRevert => "before-revert",
+            Self::Inexact => "inexact",
+            Self::Exact => "exact",
+            Self::Lost => "lost",
+            Self::Rescued => "rescued",
+        }
+    }
+}
+
 impl Saves {
     /// Returns a snapshot, or else the restore point.
     pub fn select(&self, name: Option<&SnapshotName>) -> Result<&Save, Rejection> {
-        let none =
-            || Rejection::WrongState("the home has no save yet; `regent home snapshot` makes one".to_owned());
-        name.map_or_else(
-            || self.restore_point().ok_or_else(none),
-            |name| Ok(&find(self, name)?.save),
-        )
+        if let Some(name) = name {
+            return Ok(&find(self, name)?.save);
+        }
+        self.restore_point().ok_or_else(|| {
+            Rejection::WrongState("the home has no save yet; `regent home snapshot` makes one".to_owned())
+        })
     }
 }
 
@@ -34,6 +68,11 @@ pub(super) fn find<'a>(saves: &'a Saves, name: &SnapshotName) -> Result<&'a Snap
         noun: RecordKind::Saves,
         name: name.to_string(),
     })
+}
+
+/// Returns true if a snapshot has this name, or a requested save is about to get it.
+pub(super) fn is_name_taken(saves: &Saves, name: &SnapshotName) -> bool {
+    find(saves, name).is_ok() || saves.requests.names.contains(name)
 }
 
 pub(super) fn of_kind(saves: &Saves, kind: SnapshotKind) -> impl Iterator<Item = &Snapshot> {
@@ -62,17 +101,19 @@ pub(super) fn complete(saves: &mut Saves, save: &Save) {
 /// Replaces the latest save by that of the revert. The writer's files must be saved or abandoned.
 pub(crate) fn revert(txn: &mut Txn<'_>, saves: &Saves) {
     change(txn, saves, |txn, saves| {
+        // If an earlier revert was not restored yet, that revert has already made a snapshot of the files.
         if let Some(before) = saves.history.latest.clone()
             && saves.folder != Folder::Reverted
         {
-            add(saves, (SnapshotKind::Undo, "before-revert"), before);
+            add(saves, Label::BeforeRevert, before);
         }
+        // The restore may overwrite only files that were saved. Any other files must be rescued first.
         saves.folder = match saves.folder {
             Folder::Saved | Folder::Reverted => Folder::Reverted,
             Folder::Changed | Folder::Missing => Folder::Missing,
         };
         saves.history.latest = saves.requests.revert_to.take();
-        saves.history.exact = saves.history.latest.clone().filter(|save| save.is_exact);
+        saves.reset_exact_save();
         if faults::breaks(HomeFault::RevertShortensHistory) && !saves.history.automatic.is_empty() {
             saves.history.automatic.remove(0);
         }
@@ -82,13 +123,7 @@ pub(crate) fn revert(txn: &mut Txn<'_>, saves: &Saves) {
 }
 
 /// Offers files that the home lacks to its owner, and returns where she finds them.
-pub(super) fn offer(
-    txn: &mut Txn<'_>,
-    home: &Home,
-    saves: &mut Saves,
-    label: (SnapshotKind, &str),
-    save: Save,
-) -> String {
+pub(super) fn offer(txn: &mut Txn<'_>, home: &Home, saves: &mut Saves, label: Label, save: Save) -> String {
     // A temporary home gets the snapshot too, so that the limit of rescues applies.
     let snapshot = add(saves, label, save.clone());
     if !home.is_temporary() {
@@ -102,12 +137,14 @@ pub(super) fn offer(
         state: expiring(txn, RESCUE_RETENTION_MS),
         ..home.clone()
     };
-    format!("home {}", copy(txn, saves, new, save, Some(label)).name)
+    let new = copy(txn, saves, new, save, Some(label));
+    format!("home {}", new.name)
 }
 
-/// Adds a snapshot, named with a prefix and the time of its save. Drops the oldest one of a kind that is limited.
-fn add(saves: &mut Saves, (kind, prefix): (SnapshotKind, &str), save: Save) -> SnapshotName {
-    let name = free_name(saves, prefix, &save);
+/// Adds a snapshot, named with its label and the time of its save. At their limit, a new undo snapshot replaces the oldest.
+fn add(saves: &mut Saves, label: Label, save: Save) -> SnapshotName {
+    let kind = label.kind();
+    let name = free_name(saves, label.prefix(), &save);
     if kind == SnapshotKind::Undo
         && of_kind(saves, kind).count() >= UNDO_SNAPSHOTS
         && let Some(oldest) = saves
@@ -141,7 +178,7 @@ pub(super) fn free_name(saves: &Saves, prefix: &str, save: &Save) -> SnapshotNam
         .chain(numbered)
         .flat_map(SnapshotName::new);
     names
-        .find(|name| find(saves, name).is_err() && !saves.requests.names.contains(name))
+        .find(|name| !is_name_taken(saves, name))
         .expect("a home has few snapshots")
 }
 
@@ -151,7 +188,7 @@ pub(super) fn copy(
     source: &Saves,
     mut home: Home,
     save: Save,
-    label: Option<(SnapshotKind, &str)>,
+    label: Option<Label>,
 ) -> Arc<Home> {
     home.created_at = txn.now();
     home.bytes = Some(save.bytes);
@@ -162,7 +199,7 @@ pub(super) fn copy(
         // Only a home that is saved can be restored.
         saves.profile.rules.is_disabled = false;
         saves.history.latest = Some(save.clone());
-        saves.history.exact = save.is_exact.then(|| save.clone());
+        saves.reset_exact_save();
         if let Some(label) = label {
             add(saves, label, save);
         }

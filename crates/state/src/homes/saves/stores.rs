@@ -56,7 +56,10 @@ impl State {
 
     /// Returns true if a store of the repository is online.
     pub fn is_online(&self, id: &RepositoryId) -> bool {
-        let mut stores = self.repository(id).into_iter().flat_map(|one| one.mirrors.keys());
+        let mut stores = self
+            .repository(id)
+            .into_iter()
+            .flat_map(|repository| repository.mirrors.keys());
         stores.any(|store| self.online_store(store).is_some())
     }
 
@@ -84,13 +87,14 @@ impl State {
         if complete.is_empty() {
             return false;
         }
-        // A new repository would not fit either.
+        // All stores are full, so a new repository would not fit either.
         if self.online_stores().all(|store| store.is_full) {
             return true;
         }
         let size = saves.history.latest.as_ref().map_or(0, |save| save.bytes);
         let is_large = repository.bytes / MAX_REPOSITORY_GROWTH > size.max(MIN_REPOSITORY_BYTES);
-        // A move must not wait for a complete upload, and the retry of a first save continues its own.
+        // Replace a repository that has outgrown its home, with two exceptions. The retry of a first save reuses the files that
+        // it has uploaded, and a move must not wait for a complete upload.
         if is_large && repository.head.saves > 0 && saves.target().is_none() {
             return false;
         }
@@ -128,9 +132,10 @@ pub(crate) fn set(
     Ok(txn.put(EventKind::MemberUpdated, member).into())
 }
 
-/// Creates a repository, unless no store is online. A home keeps its password,
-/// so that a key which was printed earlier opens its later repositories. A rescue gets its own, because its agent may never have
-/// had the home.
+/// Creates a repository, unless no store is online.
+///
+/// The *series* in its id decides the password. A home keeps its series, so that a key which was printed earlier opens its later
+/// repositories. A rescue gets a new series, because its agent may never have had the home.
 pub(super) fn create(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) -> Option<RepositoryId> {
     let state = txn.state();
     let saves = &home.saves;
@@ -139,10 +144,10 @@ pub(super) fn create(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) -> Op
         .repositories()
         .iter()
         .filter_map(|id| state.repository(id))
-        .find(|earlier| !is_rescue && earlier.is_of(saves.id) && !earlier.is_exposed);
+        .find(|earlier| earlier.is_of(saves.id) && !earlier.is_exposed);
     let series = match earlier {
-        Some(earlier) => earlier.id.series().to_owned(),
-        None => format!("{}-{}", saves.id, txn.revision()),
+        Some(earlier) if !is_rescue => earlier.id.series().to_owned(),
+        Some(_) | None => format!("{}-{}", saves.id, txn.revision()),
     };
     let mut repository = Repository {
         id: RepositoryId::new(format!("{series}-{}-{}", txn.revision(), state.cluster_id()?)).ok()?,
@@ -159,7 +164,7 @@ pub(super) fn create(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) -> Op
     };
     let mut stores = state.store_map(txn.now().0).choose(&repository);
     if stores.is_empty() {
-        // The owner then learns that the store is full.
+        // No store can take the repository. Use any online store, so that the failed save tells the owner that it is full.
         stores.push(&state.online_stores().next()?.id);
     }
     for store in stores {
@@ -168,8 +173,8 @@ pub(super) fn create(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) -> Op
     Some(txn.put_without_event(repository).id.clone())
 }
 
-/// Records that a home needs other repositories. One that no home needs is deleted after `retention_ms`, or immediately if it
-/// has no save.
+/// Records that a home needs other repositories. A repository that no home needs is deleted after `retention_ms`, or
+/// immediately if it has no save.
 pub(super) fn track(
     txn: &mut Txn<'_>,
     home: HomeId,
@@ -180,8 +185,11 @@ pub(super) fn track(
     let now = txn.now();
     for id in old.symmetric_difference(new) {
         update(txn, id, |repository| {
-            repository.homes.remove(&home);
-            repository.homes.extend(new.contains(id).then_some(home));
+            if new.contains(id) {
+                repository.homes.insert(home);
+            } else {
+                repository.homes.remove(&home);
+            }
             let retention_ms = if repository.head.saves > 0 {
                 retention_ms
             } else {
@@ -203,7 +211,11 @@ pub(super) fn update(txn: &mut Txn<'_>, id: &RepositoryId, edit: impl FnOnce(&mu
     edit(&mut new);
     let owner = new.homes.first().and_then(|home| txn.state().home(home)?.user_id);
     new.payer = owner.or(new.payer);
-    (new != **old).then(|| txn.put_without_event(new)).is_some()
+    if new == **old {
+        return false;
+    }
+    txn.put_without_event(new);
+    true
 }
 
 /// Ends the retention of the repositories that a deleted home has replaced earlier.
@@ -213,9 +225,9 @@ pub(super) fn delete_retired(txn: &mut Txn<'_>, home: HomeId) {
         .state()
         .repositories()
         .range(first..)
-        .take_while(|(_, one)| one.is_of(home));
+        .take_while(|(_, repository)| repository.is_of(home));
     let retired: Vec<_> = own
-        .filter(|(_, one)| one.delete_at.is_some())
+        .filter(|(_, repository)| repository.delete_at.is_some())
         .map(|(id, _)| id.clone())
         .collect();
     let now = txn.now();

@@ -13,11 +13,10 @@ use std::collections::BTreeSet;
 use regent_types::{HomeId, HomeName};
 
 use super::{Manifest, ManifestRecords};
+use crate::homes::saves::snapshots::Label;
 use crate::homes::saves::{change, snapshots, stores};
 use crate::homes::{remove, retire};
-use crate::record::{
-    Folder, Home, HomeState, Mirror, OldCopy, Repository, Saves, Snapshot, SnapshotKind, StateVersion,
-};
+use crate::record::{Folder, Home, HomeState, Mirror, OldCopy, Repository, Saves, Snapshot, StateVersion};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -33,7 +32,7 @@ pub(crate) enum Adopted {
 
 pub(crate) fn adopt(txn: &mut Txn<'_>, manifest: &Manifest) -> Adopted {
     let state = txn.state();
-    if !state.lacks(manifest) {
+    if !state.should_adopt(manifest) {
         return Adopted::Nothing;
     }
     let id = manifest.id;
@@ -72,15 +71,18 @@ fn replace(txn: &mut Txn<'_>, id: HomeId, records: &ManifestRecords, version: &S
         };
         saves.recovered = Some(version.clone());
         saves.jobs.based = txn.revision();
+        // The manifest becomes a home of its own, and no agent has a folder with the new id.
         if id != records.home.id {
             saves.folder = Folder::Missing;
         }
         // The writer may have joined after the backup, or an operator may have given it up already.
         let is_given_up = old.is_abandoned && old.writer == saves.writer;
         saves.is_abandoned = is_given_up || txn.state().agent(&saves.writer).is_none();
+
+        // All folders that the log knew become old copies, except that of the manifest's writer.
         let holders = old.old_copies.keys().chain([&old.writer]);
         for agent in holders.filter(|agent| **agent != records.saves.writer) {
-            saves.leave(
+            saves.add_old_copy(
                 agent.clone(),
                 OldCopy::Former(old.history.held.clone()),
                 txn.revision(),
@@ -112,10 +114,9 @@ fn fit_home(txn: &Txn<'_>, id: HomeId, stored: &Home) -> Home {
     if let Some(session) = state.home(&id).and_then(|current| state.last_session_of(current)) {
         home.session = session.name.clone();
     }
-    if let HomeState::Expiring { since, .. } | HomeState::Trashed(since) = &mut home.state {
-        *since = txn.now();
-    }
+    home.restart_retention(txn.now());
 
+    // The former cluster had lost the owner, but this log may have her. If not, the next step disowns the home again.
     if let Some(owner) = home.lost_owner.take() {
         home.user_id = Some(owner.user);
         home.name = owner.home;
@@ -145,10 +146,11 @@ fn claim_name(txn: &mut Txn<'_>, home: &mut Home, version: &StateVersion) {
     let Some(other) = holder.filter(|other| other.id != home.id).cloned() else {
         return;
     };
-    let is_outdated = state.restored().is_some_and(|restored| {
-        other.created_at <= restored.at && state.known_version(restored, other.id).revision < version.revision
+    let is_other_outdated = state.restored().is_some_and(|restored| {
+        let is_from_former_cluster = other.created_at <= restored.at;
+        is_from_former_cluster && state.known_version(restored, other.id).revision < version.revision
     });
-    if is_outdated && state.awaits_stores() {
+    if is_other_outdated && state.awaits_stores() {
         retire(txn, Home::clone(&other), other.state);
     } else {
         home.name = HomeName::generated(home.name.as_str(), home.id);
@@ -163,6 +165,8 @@ fn add_late_saves(
     version: &StateVersion,
 ) -> Option<String> {
     let old = current_saves(txn.state(), home.id, records);
+
+    // Select the saves that the home lacks. If the home must not get them, the manifest becomes a home of its own.
     let mut latest = None;
     let mut named = Vec::new();
     if can_take_saves(home, &records.home) {
@@ -175,7 +179,7 @@ fn add_late_saves(
             history
                 .snapshots
                 .iter()
-                .filter(|one| !has_snapshot(&old, one))
+                .filter(|snapshot| !has_snapshot(&old, snapshot))
                 .cloned(),
         );
     } else if has_changes(txn.state(), records) {
@@ -183,11 +187,17 @@ fn add_late_saves(
         replace(txn, id, records, version);
     }
 
+    // The repositories need records first, so that `change` can add the home to them.
     let added = named.iter().map(|snapshot| &snapshot.save).chain(&latest);
     let needed: BTreeSet<_> = added.map(|save| &save.repository).collect();
-    for repository in records.repositories.iter().filter(|one| needed.contains(&one.id)) {
+    for repository in records
+        .repositories
+        .iter()
+        .filter(|repository| needed.contains(&repository.id))
+    {
         merge_repository(txn, repository);
     }
+
     let mut place = None;
     change(txn, &old, |txn, saves| {
         if saves
@@ -198,23 +208,24 @@ fn add_late_saves(
             saves.recovered = Some(version.clone());
         }
         for mut snapshot in named {
-            if snapshots::find(saves, &snapshot.name).is_ok() || saves.requests.names.contains(&snapshot.name)
-            {
-                snapshot.name = snapshots::free_name(saves, "rescued", &snapshot.save);
+            if snapshots::is_name_taken(saves, &snapshot.name) {
+                snapshot.name = snapshots::free_name(saves, Label::Rescued.prefix(), &snapshot.save);
             }
             saves.history.snapshots.push(snapshot);
         }
-        place =
-            latest.map(|save| snapshots::offer(txn, home, saves, (SnapshotKind::Rescued, "rescued"), save));
+        if let Some(save) = latest {
+            place = Some(snapshots::offer(txn, home, saves, Label::Rescued, save));
+        }
     });
     place
 }
 
-/// Returns false if the saves of a manifest would get other readers in a home, or a timer that they did not have.
+/// Returns false if the saves of a manifest would get other readers in a home, or an expiry that they did not have.
 fn can_take_saves(home: &Home, stored: &Home) -> bool {
-    let rights = |home: &Home| (home.user_id, home.is_locked, home.lock_id);
-    let adds_timer = home.kept_until().is_some() && stored.kept_until().is_none();
-    rights(home) == rights(stored) && !adds_timer
+    let has_same_owner = home.user_id == stored.user_id;
+    let has_same_lock = home.is_locked == stored.is_locked && home.lock_id == stored.lock_id;
+    let adds_expiry = home.kept_until().is_some() && stored.kept_until().is_none();
+    has_same_owner && has_same_lock && !adds_expiry
 }
 
 fn has_snapshot(saves: &Saves, other: &Snapshot) -> bool {
@@ -237,7 +248,7 @@ fn has_changes(state: &State, records: &ManifestRecords) -> bool {
     let mut saves = history
         .snapshots
         .iter()
-        .map(|one| &one.save)
+        .map(|snapshot| &snapshot.save)
         .chain(&history.latest);
     saves.any(|save| !state.keeps_descendant_of(save))
 }
@@ -254,7 +265,7 @@ fn merge_repository(txn: &mut Txn<'_>, stored: &Repository) {
     repository.head = repository.head.max(stored.head.clone());
     repository.bytes = repository.bytes.max(stored.bytes);
     repository.is_exposed |= stored.is_exposed;
-    // The stores that made those copies needless may be lost.
+    // Cancel the deletion of surplus copies, because the stores that replaced them may be lost.
     repository.surplus.clear();
     for (store, mirror) in &stored.mirrors {
         if repository

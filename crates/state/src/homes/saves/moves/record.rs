@@ -113,7 +113,9 @@ impl Move {
         let MovePhase::Restoring { target, deadline, .. } = &mut self.phase else {
             return;
         };
-        if deadline.get_or_insert(now.after(TARGET_TIMEOUT_MS)).0 > now.0 {
+        // The first failure starts the timeout.
+        let deadline = deadline.get_or_insert(now.after(TARGET_TIMEOUT_MS));
+        if deadline.0 > now.0 {
             return;
         }
         self.failed_targets.retain(|agent| *agent != target.agent);

@@ -123,17 +123,18 @@ impl StoreMap<'_> {
     /// Returns the repositories for [`Operation::ReviewRepositories`](crate::Operation::ReviewRepositories).
     pub fn repositories_to_review(&self) -> impl Iterator<Item = RepositoryId> {
         let all = self.state.repositories().values();
-        all.filter(|one| self.next_step(one).is_some())
-            .map(|one| one.id.clone())
+        all.filter(|repository| self.next_step(repository).is_some())
+            .map(|repository| repository.id.clone())
     }
 
     fn next_step(&self, repository: &Repository) -> Option<Step> {
-        // The mirrors are about to return, so neither copy nor forget them.
+        // A restored cluster waits for its stores. Their mirrors are about to return, so neither copy nor forget them.
         if self.state.awaits_stores() {
             return None;
         }
         let mut listed = repository.mirrors.keys().chain(&repository.surplus);
         if let Some(at) = repository.delete_at {
+            // The record stays until each store has deleted its copy. After the deadline, stores without a member do not count.
             let is_gone = listed.all(|store| at.0 <= self.now && !self.contains(store));
             return is_gone.then_some(Step::RemoveRecord);
         }
@@ -148,6 +149,7 @@ impl StoreMap<'_> {
             return Some(Step::Add(StoreId::clone(new)));
         }
 
+        // The other mirrors may go only when the chosen stores alone protect all saves.
         let are_enough = chosen.len() == MIRRORS || chosen.iter().any(|store| self.is_bucket(store));
         if !are_enough || !self.are_proven(repository, &chosen, repository.head.saves) {
             return None;
@@ -216,7 +218,7 @@ pub(crate) fn review(txn: &mut Txn<'_>, ids: &[RepositoryId]) -> Applied {
                 continue;
             }
             Some(Step::Add(store)) => {
-                // One of the others may be deleted next, which needs a recent check of the rest.
+                // The new mirror may replace an existing one. That deletion needs a recent check of the mirrors that stay.
                 repository.request_checks(txn.now());
                 repository.mirrors.insert(store, empty(txn));
             }
@@ -244,7 +246,7 @@ pub(crate) fn report(txn: &mut Txn<'_>, op: &ReportMirror) -> Applied {
             if op.result == MirrorResult::Deleted {
                 repository.surplus.remove(&op.store);
             } else if op.result == MirrorResult::Found && !repository.surplus.contains(&op.store) {
-                // It may be the best copy that is left. Its repair shows that.
+                // The unlisted folder may be the best copy that is left. List it as damaged, so that its store checks all files.
                 let found = Mirror {
                     head: repository.head.clone(),
                     is_damaged: true,
@@ -255,8 +257,11 @@ pub(crate) fn report(txn: &mut Txn<'_>, op: &ReportMirror) -> Applied {
             }
             return;
         };
+        // The job began before the mirror was added or found damaged.
+        if op.ticket < mirror.since {
+            return;
+        }
         match &op.result {
-            _ if op.ticket < mirror.since => {}
             MirrorResult::Filled(head) => {
                 // The repair may have removed the damage that a job has met.
                 if mirror.is_damaged {

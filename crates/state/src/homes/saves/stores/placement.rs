@@ -63,7 +63,9 @@ impl State {
             facts.stays |= !is_leaving && !is_replaced;
             if store.problem.is_none() {
                 facts.is_full |= store.is_full;
-                facts.confirmed_by.extend(store.is_checked.then_some(member.id));
+                if store.is_checked {
+                    facts.confirmed_by.push(member.id);
+                }
             }
         }
         StoreMap {
@@ -92,7 +94,7 @@ impl<'a> StoreMap<'a> {
         let of_saves = saves.map(|save| self.protection(save));
         let of_next_save = self.protection_by(self.stores.keys().copied());
         let all = of_saves.chain([of_next_save]);
-        match all.filter(|one| *one != Protection::Lost).min()? {
+        match all.filter(|protection| *protection != Protection::Lost).min()? {
             Protection::Lost | Protection::OneMachine => Some(0),
             Protection::Mirrored => Some(MIRRORS - 1),
             Protection::Bucket => None,
@@ -117,7 +119,7 @@ impl<'a> StoreMap<'a> {
         let Some(repository) = self
             .state
             .repository(&save.repository)
-            .filter(|one| !one.is_damaged)
+            .filter(|repository| !repository.is_damaged)
         else {
             return Protection::Lost;
         };
@@ -126,7 +128,7 @@ impl<'a> StoreMap<'a> {
             .iter()
             .filter(|(_, mirror)| mirror.has(save.number));
         let protection = self.protection_by(whole.map(|(store, _)| store));
-        // A damaged mirror may be about to be repaired, and then needs all others.
+        // A save that is only in damaged mirrors is not lost yet. Their repair may need each of them, so no machine may fail.
         let mut remaining = repository
             .mirrors
             .iter()
@@ -146,6 +148,7 @@ impl<'a> StoreMap<'a> {
         self.spread(&stores)
     }
 
+    /// Returns the protection of a save that all of these stores have.
     fn spread(&self, stores: &[&StoreId]) -> Protection {
         if stores.iter().any(|store| self.is_bucket(store)) {
             return Protection::Bucket;
@@ -160,14 +163,14 @@ impl<'a> StoreMap<'a> {
     pub(super) fn choose(&self, repository: &Repository) -> Vec<&'a StoreId> {
         let mut candidates: Vec<_> = self.stores.keys().copied().collect();
         candidates.retain(|store| self.can_keep(store, repository));
-        // Prefer the stores that have most of it. The hash spreads new repositories evenly.
+        // Prefer buckets, then undamaged mirrors, then mirrors with more saves. The hash spreads new repositories evenly.
         candidates.sort_by_cached_key(|store| {
             let progress = repository
                 .mirrors
                 .get(*store)
                 .map(|mirror| (!mirror.is_damaged, mirror.head.saves));
-            let lot = xxh3_64(format!("{}/{store}", repository.id).as_bytes());
-            (Reverse(self.is_bucket(store)), Reverse(progress), lot)
+            let tie_breaker = xxh3_64(format!("{}/{store}", repository.id).as_bytes());
+            (Reverse(self.is_bucket(store)), Reverse(progress), tie_breaker)
         });
         let Some((first, others)) = candidates.split_first() else {
             return Vec::new();

@@ -35,9 +35,10 @@ impl State {
         };
         let own = self
             .stores()
-            .find(|(member, store)| *member == node && !is_shared(&store.id));
+            .find(|(member, store)| *member == node && !is_shared(&store.id))
+            .map(|(_, store)| &store.id);
         self.repositories().values().filter_map(move |repository| {
-            let (store, _) = repository.mirrors.get_key_value(&own?.1.id)?;
+            let (store, _) = repository.mirrors.get_key_value(own?)?;
             let is_needed = repository.delete_at.is_none() && repository.head.saves > 0;
             is_needed.then_some((&**repository, store))
         })
@@ -65,8 +66,11 @@ pub(crate) fn retire_member(txn: &mut Txn<'_>, id: NodeId, unreachable: &[NodeId
     } else if is_leaving {
         state.repositories_to_move(id, now.0)
     } else {
-        // This is the last chance to repair the other mirrors from this one.
-        let all: Vec<_> = state.mirrors_of(id).map(|(one, _)| one.id.clone()).collect();
+        // The removal begins. Check all mirrors now, while the leaving store can still repair the others.
+        let all: Vec<_> = state
+            .mirrors_of(id)
+            .map(|(repository, _)| repository.id.clone())
+            .collect();
         for repository in &all {
             update(txn, repository, |repository| repository.request_checks(now));
         }
@@ -81,7 +85,7 @@ pub(crate) fn retire_member(txn: &mut Txn<'_>, id: NodeId, unreachable: &[NodeId
     let state = txn.state();
     let last = state
         .mirrors_of(id)
-        .filter(|(one, own)| state.is_last_copy(one, own))
+        .filter(|(repository, own)| state.is_last_copy(repository, own))
         .count();
     if last > 0 {
         return Err(Rejection::WrongState(format!(
