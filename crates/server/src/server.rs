@@ -364,7 +364,8 @@ async fn open_ports(options: &mut Options) -> Result<(HttpPort, Option<TcpListen
     }
     let http = listen(options.http_listener.take(), options.http)?;
     let peer = listen(options.peer_listener.take(), options.peer)?;
-    (options.http, options.peer) = (local_address(&http)?, local_address(&peer)?);
+    options.http = local_address(&http)?;
+    options.peer = local_address(&peer)?;
     let address = options.http;
     let http = tokio::net::TcpListener::from_std(http).map_err(|source| Error::Listen { address, source })?;
     let port = match &options.tls {

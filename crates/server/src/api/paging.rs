@@ -141,10 +141,12 @@ impl Page {
             (Some(after), None) => after.total,
             (None, None) => (page.len() + usize::from(more) + records.count()) as u64,
         };
-        let next = page.last().filter(|_| more).map(|last| {
+        let next = if more && let Some(last) = page.last() {
             let key = key(last);
-            encode(self.list, &Cursor { total, key })
-        });
+            Some(encode(self.list, &Cursor { total, key }))
+        } else {
+            None
+        };
         (page, total, next)
     }
 }

@@ -49,7 +49,9 @@ pub(crate) fn of(state: &State, command: &Command) -> Value {
         (Action::Custom(_), ..) => return custom(text, Some(&target)),
     };
     // Lets the agent share its slots among users.
-    if let Some(session) = session.filter(|_| !is_streamspace()) {
+    if let Some(session) = session
+        && !is_streamspace()
+    {
         payload["user"] = json!(session.user);
     }
     payload

@@ -551,7 +551,8 @@ fn release_after_grace(
             replica: replica.clone(),
             epoch,
         };
-        let (app, request) = (app.clone(), node_request(app, operation));
+        let request = node_request(app, operation);
+        let app = app.clone();
         tokio::spawn(async move {
             tokio::time::sleep(grace).await;
             if let Err(error) = propose_until(&app, request, PROPOSAL_TIMEOUT).await {

@@ -121,13 +121,13 @@ async fn stream_after(
     selection: Selection,
 ) -> Result<Response> {
     let from_oldest = after.is_some_and(|(_, id)| id == OLDEST);
-    let after = after
-        .filter(|_| !from_oldest)
-        .map(|(field, id)| {
-            view::parse_event_id(id)
-                .ok_or_else(|| ApiError::field(field, "must be the id of an event, such as 42.0"))
-        })
-        .transpose()?;
+    let after = if !from_oldest && let Some((field, id)) = after {
+        let id = view::parse_event_id(id)
+            .ok_or_else(|| ApiError::field(field, "must be the id of an event, such as 42.0"))?;
+        Some(id)
+    } else {
+        None
+    };
     let permit = STREAMS.open(request.caller())?;
     let snapshot = request.view(read).await?;
     selection.check(&snapshot.caller, snapshot.state())?;

@@ -97,8 +97,11 @@ fn entries<'a>(session: &Session, events: impl Iterator<Item = &'a Event>) -> Ve
             state_of(None, session),
         ));
     }
-    let created = created.filter(|_| is_complete);
-    let created = created.unwrap_or_else(|| "created; some later changes are not shown".to_owned());
+    let created = if is_complete && let Some(created) = created {
+        created
+    } else {
+        "created; some later changes are not shown".to_owned()
+    };
     changes.push_front(entry(session.created_at, created));
     changes.make_contiguous().sort_by_key(|entry| entry.time);
     changes.into()
@@ -109,7 +112,10 @@ fn change(before: Option<&Session>, after: &Session, kind: EventKind) -> Option<
     if kind == EventKind::SessionState {
         return Some(state_of(before, after));
     }
-    let before = before.filter(|_| kind == EventKind::SessionUpdated)?;
+    if kind != EventKind::SessionUpdated {
+        return None;
+    }
+    let before = before?;
     let settings = |s: &Session| (s.options.idle_timeout, s.options.max_duration, s.tags.clone());
     if (&before.agent, before.message()) != (&after.agent, after.message()) {
         Some(state_of(Some(before), after))

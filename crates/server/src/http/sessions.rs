@@ -554,9 +554,11 @@ fn with_url(app: &AppState, record: &record::Session, mut shown: api::Session) -
     });
     shown.ports = ports.collect();
     let domain = app.options().session_domain.as_ref();
-    shown.status.url = domain
-        .filter(|_| serves && has_pages && !record.state.is_final())
-        .map(|domain| domain.url(&record.name, None));
+    shown.status.url = if serves && has_pages && !record.state.is_final() {
+        domain.map(|domain| domain.url(&record.name, None))
+    } else {
+        None
+    };
     shown
 }
 
@@ -623,10 +625,11 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         persistent_home: record.options.has_persistent_home(),
         home: record.options.home.clone(),
         deleted: record.is_deleted,
-        drain_deadline: record
-            .drain_deadline
-            .filter(|_| !record.state.is_ending())
-            .map(Time::from),
+        drain_deadline: if record.state.is_ending() {
+            None
+        } else {
+            record.drain_deadline.map(Time::from)
+        },
         idle_timeout: record.options.idle_timeout.map(HumanDuration),
         max_session_duration: record.options.max_duration.map(HumanDuration),
         tags: record.tags.to_vec(),
@@ -716,26 +719,29 @@ fn view_in(
     shown.files_kept_until = shown
         .files_kept_until
         .and(state.kept_until(record).map(Time::from));
-    if let Some(home) = record
-        .home
-        .id()
-        .filter(|_| shown.persistent_home)
-        .and_then(|id| state.home(&id))
+    if shown.persistent_home
+        && let Some(home) = record.home.id().and_then(|id| state.home(&id))
+        && home.user_id == Some(record.user_id)
     {
-        shown.home = Some(home.name.clone())
-            .filter(|_| home.user_id == Some(record.user_id))
-            .or(shown.home);
+        shown.home = Some(home.name.clone());
     }
     let deadline = agent.and_then(|agent| agent.drain_deadline());
-    shown.drain_deadline = deadline.filter(|_| !record.state.is_ending()).map(Time::from);
+    shown.drain_deadline = if record.state.is_ending() {
+        None
+    } else {
+        deadline.map(Time::from)
+    };
     let saves = state.saves_of_session(record).filter(|saves| saves.is_enabled());
     shown.saved_at = saves
         .as_ref()
         .and_then(|saves| Some(saves.restore_point()?.at.into()));
-    let files = saves
-        .as_ref()
-        .filter(|_| !record.state.is_ending())
-        .and_then(|saves| super::save_status::note(state, saves));
+    let files = if record.state.is_ending() {
+        None
+    } else {
+        saves
+            .as_ref()
+            .and_then(|saves| super::save_status::note(state, saves))
+    };
     shown.save_status.clone_from(&files);
     if record.state.is_restoring() && record.note.is_none() && files.is_some() {
         // It is the reason for the start that follows.

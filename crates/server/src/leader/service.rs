@@ -58,9 +58,12 @@ impl LeaderService {
     ) -> Result<Vec<Option<u64>>, ReadError> {
         let node = self.node()?;
         let own = node.leadership().borrow().own;
-        let leadership = match own.filter(|_| faults::seeded(Fault::KeepaliveUnconfirmed)) {
-            Some(own) => own,
-            None => node.confirm(deadline).await?.0,
+        let leadership = if let Some(own) = own
+            && faults::seeded(Fault::KeepaliveUnconfirmed)
+        {
+            own
+        } else {
+            node.confirm(deadline).await?.0
         };
         let (mut state, view) = self.lock_state(leadership)?;
         // A slow round can succeed during a gap. A lease that is overdue then is not lost: its TTL will restart.

@@ -197,7 +197,9 @@ impl Future for HeadSleep {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let first_byte = *self.head.first_byte.lock();
-        if let Some(first_byte) = first_byte.filter(|_| !self.has_started) {
+        if let Some(first_byte) = first_byte
+            && !self.has_started
+        {
             self.has_started = true;
             let deadline = first_byte + self.timeout;
             self.sleep.as_mut().reset(deadline);

@@ -174,7 +174,9 @@ impl MembershipReconciler {
             }
             if let Err(error) = self.execute(&view.state, step.clone()).await {
                 let failure = Some((step, error));
-                if let Some((step, error)) = failure.as_ref().filter(|_| failure != last_failure) {
+                if failure != last_failure
+                    && let Some((step, error)) = &failure
+                {
                     tracing::warn!(?step, %error, "failed to change the cluster membership; retrying");
                 }
                 health.last_failure = failure;

@@ -170,7 +170,10 @@ async fn with_userinfo(provider: &Provider, claims: Value, answer: &Value) -> Re
     let is_needed = !provider.spec.skip_userinfo
         && !discovery[endpoint].is_null()
         && !claims::missing(&provider.spec, &claims).is_empty();
-    let Some(token) = answer["access_token"].as_str().filter(|_| is_needed) else {
+    if !is_needed {
+        return Ok(claims);
+    }
+    let Some(token) = answer["access_token"].as_str() else {
         return Ok(claims);
     };
     // Without these claims, another rule could match.

@@ -46,11 +46,12 @@ pub(crate) async fn serve(
     members.sort();
     for (_, is_other, member) in members {
         let attempt = async {
-            match own.filter(|_| !is_other) {
-                Some(store) => store.serve(request, content.clone()).await,
-                None => ask(node, member, request, &content)
+            if !is_other && let Some(store) = own {
+                store.serve(request, content.clone()).await
+            } else {
+                ask(node, member, request, &content)
                     .await
-                    .unwrap_or(Err(StoreError::Unreachable)),
+                    .unwrap_or(Err(StoreError::Unreachable))
             }
         };
         match timeout(REQUEST_TIMEOUT, attempt).await {

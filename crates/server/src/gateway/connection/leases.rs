@@ -355,7 +355,10 @@ impl Connection {
     /// Renews the agent's own lease after any frame, at most twice per heartbeat interval.
     pub(super) fn renew_own(&mut self, token: Option<FencingToken>, now: u64) {
         // A replica renews its lease with keepalive frames: a heartbeat does not prove that it still leads.
-        let Some(token) = token.filter(|_| !self.is_replica()) else {
+        if self.is_replica() {
+            return;
+        }
+        let Some(token) = token else {
             return;
         };
         let is_recent = self

@@ -346,7 +346,11 @@ impl Connection {
 /// Returns the URL of a session if it is a valid HTTP(S) URL. An agent could otherwise report `javascript:`
 /// URLs or terminal escape sequences.
 fn http_url(url: &str) -> Option<String> {
-    let uri: Option<Uri> = url.parse().ok().filter(|_| !url.contains(char::is_control));
+    let uri: Option<Uri> = if url.contains(char::is_control) {
+        None
+    } else {
+        url.parse().ok()
+    };
     let is_web = uri.is_some_and(|uri| {
         uri.host().is_some_and(|host| !host.is_empty())
             && matches!(uri.scheme_str(), Some(scheme) if ["http", "https"].contains(&scheme))

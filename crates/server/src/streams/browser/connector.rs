@@ -30,8 +30,11 @@ pub(super) fn address(target: &SessionTarget, program: Origin<'_>, uri: &Uri) ->
     let StreamTarget::Port(PortTarget(port)) = target.target else {
         return Err(ApiError::internal("only ports are forwarded to"));
     };
-    let name = program.host.split([':', '[']).next();
-    let name = name.filter(|_| program.scheme == "https").unwrap_or_default();
+    let name = if program.scheme == "https" {
+        program.host.split([':', '[']).next().unwrap_or_default()
+    } else {
+        ""
+    };
     let host = format!("{}.{}.{}.{name}", target.session, target.start, port.unwrap_or(0));
     let authority = Authority::try_from(host).map_err(|error| ApiError::field("host", error.to_string()))?;
     let path = uri

@@ -208,7 +208,10 @@ async fn join(near: OnUpgrade, far: OnUpgrade, client: Arc<StreamClient>) {
 fn upgrade_protocol(headers: &HeaderMap) -> Option<HeaderValue> {
     let wants_upgrade = options(headers, &header::CONNECTION).any(|option| option == "upgrade")
         && !options(headers, &header::UPGRADE).any(|protocol| protocol == "h2c");
-    headers.get(header::UPGRADE).filter(|_| wants_upgrade).cloned()
+    if !wants_upgrade {
+        return None;
+    }
+    headers.get(header::UPGRADE).cloned()
 }
 
 /// Returns the entries of a header that is a list, in lower case.
