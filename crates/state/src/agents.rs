@@ -22,6 +22,7 @@ use crate::record::{
     Agent, AgentFields, Audience, Capabilities, Capacity, Connection, ConnectionFields, HomeState, Labels,
     Lease, RenewedBy, Scheduling, SessionState, SetByOperator, Subject, Usage, WaiterLocation,
 };
+use crate::sessions::exclusive::PreviousAgent;
 use crate::sessions::reported::ReportedSession;
 use crate::sessions::{hosts, sync};
 use crate::store::tables::EventKind;
@@ -574,7 +575,12 @@ pub(crate) fn host_leases_expired(txn: &mut Txn<'_>, expired: &[(AgentId, bool)]
         hosts::complete_stops(txn, id);
         let is_announced = txn.state().agent(id).is_some_and(|agent| agent.is_shutting_down);
         let may_leave = *has_failed && !is_announced && !txn.state().replacement_is_paused();
-        hosts::place_exclusive(txn, id, may_leave);
+        let previous_agent = if may_leave {
+            PreviousAgent::MayLeave
+        } else {
+            PreviousAgent::Await
+        };
+        hosts::place_exclusive(txn, id, previous_agent);
     }
 }
 

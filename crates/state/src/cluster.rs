@@ -139,9 +139,8 @@ pub(crate) fn audit_request(txn: &mut Txn<'_>, request: &AuditedRequest) -> Appl
 pub(crate) fn unfreeze(txn: &mut Txn<'_>) -> Applied {
     txn.authorize(Permission::Unfreeze)?;
     let state = txn.state();
-    if let Some(restored) = state
-        .restored()
-        .filter(|_| state.leases_frozen(txn.now().0).is_some())
+    if let Some(restored) = state.restored()
+        && state.leases_frozen(txn.now().0).is_some()
     {
         let restored = Restored {
             no_lease_before: None,

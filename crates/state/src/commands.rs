@@ -109,8 +109,10 @@ fn command_to_evict(state: &State, session: Option<&SessionName>) -> Option<Comm
             .find(|command| command.state.is_final())
             .map(|command| command.id.clone());
     }
-    let is_full = state.commands().len() >= MAX_COMMANDS;
-    let ended = state.index.ended_commands.get_min().filter(|_| is_full);
+    if state.commands().len() < MAX_COMMANDS {
+        return None;
+    }
+    let ended = state.index.ended_commands.get_min();
     ended.map(|(_, id)| id.clone())
 }
 

@@ -31,7 +31,8 @@ use crate::record::{
     Cluster, ClusterFields, Lease, Member, MemberFields, RecoveryKey, Restored, RestoredFields, Role,
     StateVersion, Subject, User,
 };
-use crate::sessions::{exclusive, hosts};
+use crate::sessions::exclusive::{self, PreviousAgent};
+use crate::sessions::hosts;
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -276,7 +277,7 @@ fn revoke_host_leases(txn: &mut Txn<'_>) {
             REASON,
         );
         hosts::unassign_exclusive(txn, &agent, REASON);
-        hosts::place_exclusive(txn, &agent, false);
+        hosts::place_exclusive(txn, &agent, PreviousAgent::Await);
     }
 }
 

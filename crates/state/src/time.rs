@@ -76,7 +76,9 @@ pub struct Correction {
 impl Correction {
     /// Moves an expiry if the creation of its record is moved. Call it before the creation is corrected.
     pub(crate) fn expiry(self, created_at: Timestamp, at: &mut Option<Timestamp>) {
-        if let Some(at) = at.as_mut().filter(|_| created_at > self.now) {
+        if let Some(at) = at
+            && created_at > self.now
+        {
             at.0 = at.0.saturating_add_signed(self.by_ms);
         }
     }

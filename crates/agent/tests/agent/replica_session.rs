@@ -310,7 +310,10 @@ fn replica_acts_only_after_keepalive_takeover_and_welcome() {
     assert!(replica.receive_command(10, &one).is_empty());
     assert_eq!(replica.receive(20, renewed(9, 1)), ["take over 9"]);
     assert!(replica.receive_command(20, &one).is_empty());
-    assert!(replica.0.lease_validity().is_none(), "the fence is not raised yet");
+    assert!(
+        replica.0.lease_validity().is_none(),
+        "the fence is not raised yet"
+    );
     assert_eq!(
         replica.took_over(30, 9, &[here("a", ObservedState::Running)]),
         ["hello 1 [9]"]
@@ -318,7 +321,10 @@ fn replica_acts_only_after_keepalive_takeover_and_welcome() {
     assert!(replica.receive_command(30, &one).is_empty());
     assert_eq!(replica.receive(40, welcome(Some(9))), ["keepalive 9 #2"]);
     assert_eq!(replica.receive_command(40, &one), ["ack one", "begin one 9"]);
-    assert_eq!(replica.0.lease_validity(), Some((FencingToken(9), 10 + validity_ms(TTL))));
+    assert_eq!(
+        replica.0.lease_validity(),
+        Some((FencingToken(9), 10 + validity_ms(TTL)))
+    );
     assert!(
         replica.receive(40, welcome(Some(9))).is_empty(),
         "a welcome without a preceding hello is ignored"
@@ -503,7 +509,10 @@ fn reconnecting_leader_keeps_leading() {
         replica.finished(50, &one, done()).is_empty(),
         "no command starts without a connection"
     );
-    assert_eq!(replica.0.lease_validity(), Some((FencingToken(9), validity_ms(TTL))));
+    assert_eq!(
+        replica.0.lease_validity(),
+        Some((FencingToken(9), validity_ms(TTL)))
+    );
     assert_eq!(
         replica.connect(300, Some(9)),
         ["hello 0 [9]", "keepalive 9 #3"],

@@ -95,7 +95,11 @@ impl Agent {
 
     /// Returns the reason why it cannot start sessions although it is online.
     pub fn problem(&self) -> Option<&str> {
-        self.problem.as_deref().filter(|_| self.is_online())
+        if self.is_online() {
+            self.problem.as_deref()
+        } else {
+            None
+        }
     }
 
     /// Returns true if it can start no session at all. An agent that is only low on disk space still starts those whose files it has,

@@ -111,16 +111,22 @@ pub(crate) fn completed(
 
 /// Records the end of an exclusive session's program after a stop command. Returns false if the command does not prove it.
 fn confirm_stop(txn: &mut Txn<'_>, command: &Command) -> bool {
-    let session = txn.state().session_of(command);
-    let Some(session) = session.filter(|session| {
-        session.start() <= command.start
-            && session.host_grant().is_some_and(|grant| grant.agent == command.agent)
-            // The stop of a stray copy does not end a start that is queued behind it.
-            && commands::open_command(txn.state(), session, &Action::StartSession)
-                .is_none_or(|start| start.agent != command.agent)
-    }) else {
+    let Some(session) = txn.state().session_of(command) else {
         return false;
     };
+    let covers_last_start = session.start() <= command.start;
+    let ran_there = session
+        .host_grant()
+        .is_some_and(|grant| grant.agent == command.agent);
+    if !covers_last_start || !ran_there {
+        return false;
+    }
+    // The stop of a stray copy does not end a start that is queued behind it.
+    let open_start = commands::open_command(txn.state(), session, &Action::StartSession);
+    if open_start.is_some_and(|start| start.agent == command.agent) {
+        return false;
+    }
+
     let mut session = Session::clone(session);
     let is_confirmed = exclusive::confirm_end(txn.state(), &mut session);
     if is_confirmed {
@@ -129,6 +135,7 @@ fn confirm_stop(txn: &mut Txn<'_>, command: &Command) -> bool {
     is_confirmed
 }
 
+/// Moves the session that waits for a completed command to its next state.
 fn advance(
     txn: &mut Txn<'_>,
     command: &Command,
@@ -219,7 +226,7 @@ pub(crate) fn failed(txn: &mut Txn<'_>, command: &Command, error: &str) {
     };
     lifecycle::revert(txn, &session, &format!("{what} failed: {error}"));
     let is_replaced =
-        (txn.state().session_of(command)).is_some_and(|now| now.generation > command.generation);
+        (txn.state().session_of(command)).is_some_and(|current| current.generation > command.generation);
     // The end of an exclusive session queues its own stop.
     let may_run = was_sent(command) && !session.options.is_exclusive();
     if command.action == Action::StartSession && may_run && !is_replaced {

@@ -4,14 +4,15 @@ use std::sync::Arc;
 
 use arcstr::ArcStr;
 use imbl::OrdSet;
-use regent_types::{CommandId, Principal, Revision, SessionId, SessionName, TemplateName, UserName};
+use regent_types::{AgentId, CommandId, Principal, Revision, SessionId, SessionName, TemplateName, UserName};
 use serde::{Deserialize, Serialize};
 
+use super::exclusive::{self, PreviousAgent};
 use super::lifecycle::{self, StartCause};
 use super::placement::Demand;
 use super::requests::{evict, make_room};
 use super::validate::{check_exclusive, check_span, check_tags};
-use super::{exclusive, placement, quota};
+use super::{placement, quota};
 use crate::homes::claim::{self, Claim};
 use crate::limits::{MAX_PLACED_AT_ONCE, MAX_WAITING, MAX_WAITING_EACH};
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
@@ -62,6 +63,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     if txn.actor.client().is_none() {
         return Err(Rejection::Forbidden("only users can create sessions".to_owned()));
     }
+
     let state = txn.state();
     let user = state.require::<User>(&op.user)?;
     let template = require_template(txn, &op.template, user)?;
@@ -74,11 +76,8 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         Some(_) => return Err(Rejection::NameTaken(name)),
         None => None,
     };
-    let (manifest, based_on) = op.manifest.clone().unzip();
-    // A node that has not filled in the parameters has seen an older template.
-    let unfilled = template.settings.has_parameters.then_some(Revision(0));
-    check_revision(template.changed, based_on.or(unfilled))?;
-    let manifest = manifest.unwrap_or_else(|| template.manifest.clone());
+
+    let manifest = manifest_for(op, template)?;
     state.require_absent::<Command>(&op.command)?;
     check_tags(&tags)?;
     if options.is_exclusive() {
@@ -89,6 +88,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     let cpu = op.cpu.unwrap_or(template.cpu);
     let memory = op.memory.unwrap_or(template.memory);
     quota::check(state, user, cpu, memory)?;
+
     let now = txn.now();
     let mut session = Session {
         name,
@@ -119,12 +119,9 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         drain_deadline: None,
         optional: SessionFields::default(),
     };
-    let home = claim::select(
-        state,
-        &session,
-        user,
-        replaced.as_deref().filter(|ended| ended.user_id == user.id),
-    )?;
+
+    let own_predecessor = replaced.as_deref().filter(|ended| ended.user_id == user.id);
+    let home = claim::select(state, &session, user, own_predecessor)?;
     let disk = quota::check_disk(state, user, &session, &home)?;
     if disk != session.options.disk {
         Arc::make_mut(&mut session.options).disk = disk;
@@ -137,10 +134,23 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         }
         Err(reasons) => return Err(Rejection::NoAgents(reasons)),
     };
+
+    // This check comes last, because it deletes ended sessions if it passes.
     make_room(txn, &session)?;
     if replaced.is_some() {
         evict(txn, &session.name);
     }
+    Ok(start_or_queue(txn, session, home, agent, &op.command).into())
+}
+
+/// Stores a new session with its home. `agent` is the agent on which it starts, or the reason why it waits.
+fn start_or_queue(
+    txn: &mut Txn<'_>,
+    mut session: Session,
+    home: Claim,
+    agent: Result<AgentId, String>,
+    command: &CommandId,
+) -> Arc<Session> {
     let note = match &home {
         Claim::New => "",
         Claim::Recorded(home) if !home.is_temporary() => "",
@@ -149,16 +159,28 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         }
     };
     claim::take(txn, &mut session, home);
-    let session = match agent {
+    match agent {
         Ok(agent) => {
-            lifecycle::start_generation(txn, session, agent, op.command.clone(), StartCause::Created(note))
+            lifecycle::start_generation(txn, session, agent, command.clone(), StartCause::Created(note))
         }
         Err(reason) => {
             let reason = reason.into();
             txn.put(EventKind::SessionCreated, Session { reason, ..session })
         }
-    };
-    Ok(session.into())
+    }
+}
+
+/// Returns the manifest of a new session. Rejects a request that was prepared from an older version of the template.
+fn manifest_for(op: &CreateSession, template: &Template) -> Result<Manifest, Rejection> {
+    if let Some((manifest, based_on)) = &op.manifest {
+        check_revision(template.changed, Some(*based_on))?;
+        return Ok(manifest.clone());
+    }
+    if template.settings.has_parameters {
+        // The proposing node has not filled in the parameters, so it has seen an older template. Revision 0 stands for that.
+        check_revision(template.changed, Some(Revision(0)))?;
+    }
+    Ok(template.manifest.clone())
 }
 
 /// Returns a template that the owner of a new session may use. It does not exist for a caller who may not use it.
@@ -191,11 +213,11 @@ fn name_for(
     user: &User,
     options: &SessionOptions,
 ) -> Result<SessionName, Rejection> {
-    let mut homes = options
+    let home = options
         .home
-        .iter()
-        .filter_map(|name| state.home_named(user.id, name));
-    let Some(home) = homes.find(|home| state.session_in(home).is_none()) else {
+        .as_ref()
+        .and_then(|name| state.home_named(user.id, name));
+    let Some(home) = home.filter(|home| state.session_in(home).is_none()) else {
         return Ok(op.name.clone());
     };
     match claim::name_on_streamspace(state, home) {
@@ -261,11 +283,15 @@ pub(crate) fn place_queued(txn: &mut Txn<'_>, waiting: &[(SessionName, CommandId
     let mut placed = 0;
     for (name, command) in waiting.iter().take(MAX_PLACED_AT_ONCE) {
         let state = txn.state();
-        let session = state.session(name).filter(|session| session.is_queued());
-        let Some(session) = session.filter(|_| state.command(command).is_none()).cloned() else {
+        let Some(session) = state.session(name).cloned() else {
             continue;
         };
-        placed += u64::from(lifecycle::place(txn, &session, command.clone(), false));
+        if !session.is_queued() || state.command(command).is_some() {
+            continue;
+        }
+        if lifecycle::place(txn, &session, command.clone(), PreviousAgent::Await) {
+            placed += 1;
+        }
     }
     Ok(Outcome::Count(placed))
 }

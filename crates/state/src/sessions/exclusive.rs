@@ -4,7 +4,8 @@
 //! lease can expire. Invariant: a session starts on another agent, or gives up its name, only after its agent has completed a
 //! stop under a lease that was still held, or after that lease has ended.
 //!
-//! A machine that is in doubt has its lease revoked. The lease then takes no renewals, and its sessions wait for the expiry.
+//! If the control plane cannot tell what runs on a machine, it revokes the lease. The lease then takes no renewals, and its
+//! sessions wait for the expiry.
 
 use std::sync::Arc;
 
@@ -17,6 +18,16 @@ use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
+/// Choice for a waiting exclusive session whose previous agent may come back: that agent has a revoked lease, or is offline but
+/// not lost yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PreviousAgent {
+    /// The session waits for that agent, or for its host timeout.
+    Await,
+    /// The session may start on another agent.
+    MayLeave,
+}
+
 impl State {
     /// Returns the lease `host/{id}`, also if it was revoked.
     pub fn host_lease(&self, agent: &AgentId) -> Option<&Arc<Lease>> {
@@ -28,6 +39,12 @@ impl State {
         let grant = session.host_grant().filter(|grant| !grant.has_ended)?;
         let lease = self.host_lease(&grant.agent)?;
         (lease.token == grant.token && !faults::seeded(Fault::HostLeaseIgnored)).then_some(lease)
+    }
+
+    /// Returns true if a copy of the session may still run under a lease that is not revoked. A stop can then prove its end.
+    pub(super) fn copy_holds_lease(&self, session: &Session) -> bool {
+        self.lease_of_copy(session)
+            .is_some_and(|lease| !lease.is_revoked())
     }
 
     /// Returns true if an exclusive session has ended, and a connected agent is about to confirm that.
@@ -81,10 +98,10 @@ pub(crate) fn new_lease(txn: &Txn<'_>, agent: &AgentId, ttl_ms: u64) -> Lease {
 /// Records that the program of a session has ended. Returns false and changes nothing if the lease was revoked, because the
 /// agent that says so may then be on another machine.
 pub(super) fn confirm_end(state: &State, session: &mut Session) -> bool {
-    let is_held = state
-        .lease_of_copy(session)
-        .is_some_and(|lease| !lease.is_revoked());
-    let Some(mut grant) = session.host_grant().filter(|_| is_held).cloned() else {
+    if !state.copy_holds_lease(session) {
+        return false;
+    }
+    let Some(mut grant) = session.host_grant().cloned() else {
         return false;
     };
     grant.has_ended = true;
@@ -108,11 +125,11 @@ pub(super) fn release_if_unused(txn: &mut Txn<'_>, agent: &AgentId) {
     else {
         return;
     };
-    let needs_it = |session: &Arc<Session>| {
+    let needs_lease = |session: &Arc<Session>| {
         (session.options.is_exclusive() && !session.state.is_final())
             || state.lease_of_copy(session).is_some()
     };
-    if !state.sessions_of_agent(agent).any(needs_it) {
+    if !state.sessions_of_agent(agent).any(needs_lease) {
         txn.remove::<Lease>(
             EventKind::LeaseReleased,
             &lease.name,

@@ -2,6 +2,8 @@
 //!
 //! `homes` changes the home and returns what has happened. The functions here then stop, start or inform the session.
 
+use std::sync::Arc;
+
 use regent_types::{AgentId, HomeId, SnapshotName};
 
 use super::lifecycle::EndCause;
@@ -28,7 +30,9 @@ pub(crate) fn request_save(txn: &mut Txn<'_>, path: &HomePath, request: &SaveReq
         SaveRequest::Save(name) => requests::save(txn, &home, name.as_ref())?,
         SaveRequest::DeleteSnapshot(name) => requests::delete_snapshot(txn, &home, name)?,
         SaveRequest::Revert(name) => revert(txn, &home, name)?,
-        SaveRequest::Read(purpose) => requests::read(txn, &home, purpose, stand_in(txn.state(), &home))?,
+        SaveRequest::Read(purpose) => {
+            requests::read(txn, &home, purpose, fallback_reader(txn.state(), &home))?
+        }
         SaveRequest::Copy(snapshot, name) => {
             return Ok(requests::copy(txn, &home, snapshot.as_ref(), name)?.into());
         }
@@ -36,13 +40,14 @@ pub(crate) fn request_save(txn: &mut Txn<'_>, path: &HomePath, request: &SaveReq
     Ok(home.record.into())
 }
 
-/// Returns an agent that reads the saves of a home while its own is offline: one that could also get the home.
-fn stand_in(state: &State, home: &SavedHome) -> Option<AgentId> {
+/// Returns an agent that reads the saves of a home while the writer is offline. Only an agent that could also get the home
+/// is chosen.
+fn fallback_reader(state: &State, home: &SavedHome) -> Option<AgentId> {
     let is_online = |id: &AgentId| state.agent(id).is_some_and(|agent| agent.is_online());
     if is_online(&home.saves.writer) {
         return None;
     }
-    // A change would break the exports that are running.
+    // Keep the current reader while it is online, because a change would break running exports.
     let current = home.saves.jobs.reader.clone().filter(is_online);
     current.or_else(|| placement::choose_for_home(state, home))
 }
@@ -97,12 +102,14 @@ pub(crate) fn report_job(txn: &mut Txn<'_>, op: &ReportJob) -> Applied {
     Ok(outcome)
 }
 
+/// Tells the owner, in the reason of the session that uses a home, where the files of another copy were rescued to.
 fn announce_rescue(txn: &mut Txn<'_>, home: HomeId, place: &str) {
-    let session = txn.state().saved_home(home).and_then(|home| home.session);
-    let Some(session) = session.filter(|session| session.state.has_program() || session.state.is_restoring())
-    else {
+    let Some(session) = txn.state().saved_home(home).and_then(|home| home.session) else {
         return;
     };
+    if !session.state.has_program() && !session.state.is_restoring() {
+        return;
+    }
     let mut reason = format!("the files of another copy of its home were rescued as {place}");
     if !session.reason.is_empty() {
         reason = format!("{reason}; before that: {}", session.reason);
@@ -122,7 +129,7 @@ pub(super) fn record_for_drain(txn: &mut Txn<'_>, agent: &AgentId) {
         let mut session = Session::clone(&old);
         claim::record_if_saved(txn, &mut session);
         if session.home != old.home {
-            lifecycle::update(txn, &old, |old| old.home = session.home);
+            lifecycle::update(txn, &old, |stored| stored.home = session.home);
         }
     }
 }
@@ -148,15 +155,7 @@ pub(crate) fn restore(txn: &mut Txn<'_>) {
 /// Applies a manifest of a former cluster, and lets the session of the home follow it.
 pub(crate) fn adopt_manifest(txn: &mut Txn<'_>, manifest: &Manifest) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
-    let state = txn.state();
-    let recorded = state.home(&manifest.id).map(AsRef::as_ref);
-    // A temporary home may have got its record after the backup.
-    let home = recorded.or(manifest.records.as_ref().map(|records| &records.home));
-    let session = home.and_then(|home| state.session(&home.session));
-    let session = session
-        .filter(|session| session.home.id() == Some(manifest.id))
-        .cloned();
-
+    let session = session_of_manifest(txn.state(), manifest).cloned();
     match (adoption::adopt(txn, manifest), session) {
         (Adopted::Nothing, _) => return Ok(Outcome::Stale),
         (Adopted::Records, Some(session)) => follow_home(txn, &session, manifest.id),
@@ -166,25 +165,40 @@ pub(crate) fn adopt_manifest(txn: &mut Txn<'_>, manifest: &Manifest) -> Applied 
     Ok(Outcome::Done)
 }
 
-/// Ends a session of the backup that has lost its home since, or takes it from an agent that has only an old copy.
+/// Returns the session that has the home which a manifest describes.
+fn session_of_manifest<'a>(state: &'a State, manifest: &Manifest) -> Option<&'a Arc<Session>> {
+    let name = match state.home(&manifest.id) {
+        Some(home) => &home.session,
+        // A temporary home may have got its record after the backup, so that only the manifest has that record.
+        None => &manifest.records.as_ref()?.home.session,
+    };
+    state
+        .session(name)
+        .filter(|session| session.home.id() == Some(manifest.id))
+}
+
+/// Adapts a session from a backup to the newer records of its home. The session ends if the home is no longer its own, and is
+/// placed again if its agent has only an old copy.
 fn follow_home(txn: &mut Txn<'_>, old: &Session, id: HomeId) {
     let mut session = old.clone();
     session.home = SessionHome::Recorded(id);
     if session.home != old.home {
-        lifecycle::update(txn, old, |old| old.home = SessionHome::Recorded(id));
+        lifecycle::update(txn, old, |stored| stored.home = SessionHome::Recorded(id));
     }
     if session.state.is_final() {
         return;
     }
+
     if !claim::is_valid(txn.state(), &session) {
         let reason = "its home was deleted, replaced or assigned anew after the backup from which the cluster was restored";
         lifecycle::end(txn, session, EndCause::Exited { failed: true }, reason);
-    } else if let Some(agent) = &session.agent
+        return;
+    }
+
+    if let Some(agent) = &session.agent
         && !session.state.is_ending()
-        && txn
-            .state()
-            .saves(&id)
-            .is_some_and(|saves| !saves.is_ready_on(agent))
+        && let Some(saves) = txn.state().saves(&id)
+        && !saves.is_ready_on(agent)
     {
         let reason = "its home has moved after the backup from which the cluster was restored";
         lifecycle::unassign(txn, session, reason);

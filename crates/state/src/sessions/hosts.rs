@@ -3,12 +3,22 @@
 //! A session leaves a lost agent without a stop command. If the agent returns, it reports the old copy, which is then
 //! stopped like any other session that it should not have (`strays`). An exclusive session first waits for the end of that
 //! copy (`exclusive`).
+//!
+//! | event | entry | effect |
+//! | --- | --- | --- |
+//! | The host timeout of an offline agent ends. | [`timed_out`] | Sessions move if they may. The others keep waiting. |
+//! | An agent is declared lost or deleted. | [`give_up`] | Sessions move if they may. The others end as lost. |
+//! | An owner stops waiting for an offline agent. | [`continue_from_save`] | The session moves with its last save. |
+//! | An agent is drained. | [`drain_step`], [`begin_move`] | Programs are stopped before their sessions move. |
+//! | A start fails on an unhealthy agent. | [`leave_unhealthy`] | The session is placed again. |
+//! | An agent does not find a home. | [`replace_home`] | The session gets its last save, or an empty home. |
 
 use std::sync::Arc;
 
 use regent_types::session::SessionState as StateKind;
 use regent_types::{AgentId, Revision};
 
+use super::exclusive::PreviousAgent;
 use super::lifecycle::{self, EndCause, StartCause};
 use super::placement::{self, Demand};
 use super::requests::{self, SessionOperation, wrong_state};
@@ -45,24 +55,28 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
     if agent.changed != changed || !is_due || txn.state().replacement_is_paused() {
         return Ok(Outcome::Stale);
     }
+
     let reason = format!("agent {id} has been offline for its host timeout");
     restore_elsewhere(txn, id, &reason);
+
+    // The homes of movable sessions stop waiting for a final save, so that they can follow their sessions.
     moves::abandon(txn, id, |home| {
         (home.session.as_ref())
             .is_some_and(|session| session.options.is_movable() && !session.state.is_ending())
     });
     for session in sessions_in(txn, id, |state| !state.is_final()) {
         let state = txn.state();
-        let is_new = never_started(state, &session) && has_room_elsewhere(state, &session);
-        let moves = moves_unconfirmed(state, &session) || is_new;
-        // A machine that still renews its lease is not lost.
-        if moves && state.lease_of_copy(&session).is_none() {
+        let can_start_elsewhere = never_started(state, &session) && has_room_elsewhere(state, &session);
+        let should_move = moves_unconfirmed(state, &session) || can_start_elsewhere;
+        // An exclusive session stays while its host lease lasts: a machine that still renews the lease is not lost.
+        if should_move && state.lease_of_copy(&session).is_none() {
             fail_commands_of(txn, &session, &reason);
             lifecycle::move_away(txn, &session, &reason);
         }
     }
+
     let agent = mark_lost(txn, id);
-    place_exclusive(txn, id, true);
+    place_exclusive(txn, id, PreviousAgent::MayLeave);
     agent
 }
 
@@ -84,10 +98,16 @@ pub(crate) fn returns_by_itself(state: &State, session: &Session) -> bool {
     {
         return false;
     }
-    restorable_home(state, session).is_some_and(|SavedHome { saves, .. }| {
-        let is_recent = |save| Some(save) == saves.history.latest.as_ref() && state.is_intact(save);
-        !saves.jobs.errors.contains_key(&saves.writer) && saves.restore_point().is_some_and(is_recent)
-    })
+    let Some(SavedHome { saves, .. }) = restorable_home(state, session) else {
+        return false;
+    };
+    // The writer's jobs were failing, so the last save may be old.
+    if saves.jobs.errors.contains_key(&saves.writer) {
+        return false;
+    }
+    saves
+        .restore_point()
+        .is_some_and(|save| Some(save) == saves.history.latest.as_ref() && state.is_intact(save))
 }
 
 /// Moves a session away from its offline agent, at the request of its owner.
@@ -147,12 +167,12 @@ pub(crate) fn declare_lost(txn: &mut Txn<'_>, id: &AgentId, powered_off: bool) -
         )));
     }
     give_up(txn, id, "was declared lost");
-    if let Some(lease) = txn.state().host_lease(id).filter(|_| powered_off).cloned() {
+    if powered_off && let Some(lease) = txn.state().host_lease(id).cloned() {
         let why = "its machine was declared powered off";
         txn.remove::<Lease>(EventKind::LeaseForceReleased, &lease.name, why);
     }
     let agent = mark_lost(txn, id);
-    place_exclusive(txn, id, true);
+    place_exclusive(txn, id, PreviousAgent::MayLeave);
     agent
 }
 
@@ -166,7 +186,7 @@ pub(crate) fn revoke_lease(txn: &mut Txn<'_>, id: &AgentId, reason: &str) {
     {
         txn.put_with_reason(EventKind::LeaseForceReleased, lease.revoked(), reason);
         unassign_exclusive(txn, id, reason);
-        place_exclusive(txn, id, false);
+        place_exclusive(txn, id, PreviousAgent::Await);
     }
 }
 
@@ -196,9 +216,8 @@ pub(crate) fn complete_stops(txn: &mut Txn<'_>, id: &AgentId) {
     }
 }
 
-/// Tries to place the waiting exclusive sessions that last ran on an agent. Unless they `may_leave`, they wait for that agent
-/// until its host timeout.
-pub(crate) fn place_exclusive(txn: &mut Txn<'_>, id: &AgentId, may_leave: bool) {
+/// Tries to place the waiting exclusive sessions that last ran on an agent.
+pub(crate) fn place_exclusive(txn: &mut Txn<'_>, id: &AgentId, previous_agent: PreviousAgent) {
     let ran_there = |session: &&Arc<Session>| session.host_grant().is_some_and(|grant| grant.agent == *id);
     let waiting: Vec<_> = txn
         .state()
@@ -208,7 +227,7 @@ pub(crate) fn place_exclusive(txn: &mut Txn<'_>, id: &AgentId, may_leave: bool) 
         .collect();
     for session in waiting {
         let command = commands::derived_id(txn);
-        lifecycle::place(txn, &session, command, may_leave);
+        lifecycle::place(txn, &session, command, previous_agent);
     }
 }
 
@@ -217,6 +236,7 @@ pub(crate) fn place_exclusive(txn: &mut Txn<'_>, id: &AgentId, may_leave: bool) 
 pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str) {
     let open = txn.state().queue(id).cloned().collect();
     fail_commands(txn, open, &format!("the agent {why}"));
+
     let reason = format!("agent {id} {why}");
     restore_elsewhere(txn, id, &reason);
     moves::abandon(txn, id, |_| true);
@@ -228,18 +248,26 @@ pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str) {
             lifecycle::end(txn, Session::clone(&session), EndCause::AgentLost, &reason);
         }
     }
-    // Deletions of homes that these ends have queued. They continue if the agent connects again.
+
+    // Ending a session can queue the deletion of its home. Fail those commands, too: the deletions continue if the agent
+    // connects again.
     let open = txn.state().queue(id).cloned().collect();
     fail_commands(txn, open, &format!("the agent {why}"));
 }
 
-/// Returns true if the session moves although its agent has not confirmed the end of its program. Two copies of a `replace`
-/// session must not write to one persistent folder.
+/// Returns true if the session moves although its agent has not confirmed the end of its program.
 fn moves_unconfirmed(state: &State, session: &Session) -> bool {
+    // A session that waits for its files has not started on this agent.
+    if session.state.is_restoring() {
+        return true;
+    }
     let options = &session.options;
-    let is_safe =
-        options.is_exclusive() || !options.has_persistent_home() || restorable_home(state, session).is_some();
-    session.state.is_restoring() || (options.is_movable() && is_safe && !session.state.is_ending())
+    if !options.is_movable() || session.state.is_ending() {
+        return false;
+    }
+    // Two copies must not write to one persistent folder. An exclusive session never has two, and a saved home is restored
+    // into another folder.
+    options.is_exclusive() || !options.has_persistent_home() || restorable_home(state, session).is_some()
 }
 
 /// Sets or clears the drain deadline of the live sessions of an agent, and prepares their homes for the drain.
@@ -264,21 +292,25 @@ pub(crate) fn begin_move(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     let session = txn.state().require::<Session>(&op.name)?.clone();
     check_revision(session.changed, op.if_match)?;
     txn.state().require_absent::<Command>(&op.command)?;
-    let agent = session
+
+    let cannot_move = || wrong_state(&session, "it cannot move now");
+    let Some(agent) = session
         .agent
         .as_ref()
         .and_then(|id| txn.state().agent(id))
-        .cloned();
-    let step = agent.and_then(|agent| Some((drain_step(txn.state(), &session, &agent, txn.now().0)?, agent)));
-    match step {
-        Some((DrainStep::Prefetch(saves, target), _)) => {
+        .cloned()
+    else {
+        return Err(cannot_move());
+    };
+    match drain_step(txn.state(), &session, &agent, txn.now().0) {
+        Some(DrainStep::Prefetch(saves, target)) => {
             moves::aim(txn, &saves, Some(&target));
             Ok(session.into())
         }
-        Some((DrainStep::Move, agent)) => {
+        Some(DrainStep::Move) => {
             Ok(lifecycle::moving(txn, &session, agent.id.clone(), op.command.clone(), &op.reason).into())
         }
-        Some((DrainStep::End, _)) | None => Err(wrong_state(&session, "it cannot move now")),
+        Some(DrainStep::End) | None => Err(cannot_move()),
     }
 }
 
@@ -286,54 +318,86 @@ pub(crate) fn begin_move(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
 pub(crate) enum DrainStep {
     /// Copies its home to this agent.
     Prefetch(Arc<Saves>, AgentId),
+    /// Stops its program, and then places it again.
     Move,
+    /// Ends it, because the deadline has passed and it cannot move.
     End,
 }
 
 /// Returns the action that a drain can take at `now`. If a save or restore fails, the session runs on, also after the
 /// deadline.
 pub(crate) fn drain_step(state: &State, session: &Session, agent: &Agent, now: u64) -> Option<DrainStep> {
-    let is_late = agent.drain_deadline().is_some_and(|at| at.0 <= now);
-    let is_movable = session.options.is_movable() || session.state.is_restoring();
-    if !agent.is_draining() || session.state.is_ending() || !(is_movable || is_late) {
+    if !agent.is_draining() || session.state.is_ending() {
         return None;
     }
+    let is_past_deadline = agent.drain_deadline().is_some_and(|at| at.0 <= now);
+    let is_movable = session.options.is_movable() || session.state.is_restoring();
+    if !is_movable && !is_past_deadline {
+        return None;
+    }
+
+    // At the deadline, even a session that is not movable moves, but only if its files can follow.
     let home = Claim::of(state, session);
     let saves = home.saves(state);
-    let target = placement::choose(state, &Demand::moving(session, &home)).ok();
-    match (saves, target) {
-        (None, _) if !is_movable => Some(DrainStep::End),
-        _ if !session.state.is_settled() => None,
-        (Some(saves), _) if !agent.is_online() || saves.requests.revert_to.is_some() => None,
-        (_, None) => is_late.then_some(if is_movable {
+    if saves.is_none() && !is_movable {
+        return Some(DrainStep::End);
+    }
+
+    // An open command or a revert finishes first. A saved home also needs its agent online, for the final save.
+    if !session.state.is_settled() {
+        return None;
+    }
+    if let Some(saves) = &saves
+        && (!agent.is_online() || saves.requests.revert_to.is_some())
+    {
+        return None;
+    }
+
+    // If no agent can take the session, it runs until the deadline. A movable one then waits for capacity.
+    let Ok(target) = placement::choose(state, &Demand::moving(session, &home)) else {
+        if !is_past_deadline {
+            return None;
+        }
+        return Some(if is_movable {
             DrainStep::Move
         } else {
             DrainStep::End
-        }),
-        (Some(saves), Some(target)) if saves.target().is_none() => Some(DrainStep::Prefetch(saves, target)),
-        (Some(saves), Some(_)) if !session.state.is_restoring() => (saves.is_prefetched()
-            && saves.transfer.retry_at.is_none_or(|at| at.0 <= now))
-        .then_some(DrainStep::Move),
-        (_, Some(_)) => Some(DrainStep::Move),
+        });
+    };
+    let Some(saves) = saves else {
+        return Some(DrainStep::Move);
+    };
+
+    // The program runs on until the target has most files. A session that waits for its files has no program to keep running.
+    if saves.target().is_none() {
+        return Some(DrainStep::Prefetch(saves, target));
     }
+    if session.state.is_restoring() {
+        return Some(DrainStep::Move);
+    }
+    let is_backoff_over = saves.transfer.retry_at.is_none_or(|at| at.0 <= now);
+    (saves.is_prefetched() && is_backoff_over).then_some(DrainStep::Move)
 }
 
-/// Returns the session that waits for this start, if its agent cannot start any. Only the agent's own check says so, because a
-/// template or a user can make starts fail.
+/// Returns the session that waits for this start, if its agent cannot start any session. Only the agent's own health check
+/// counts as evidence, because a template or a user can also make starts fail.
 pub(crate) fn blocked_by_machine(state: &State, command: &Command) -> Option<Arc<Session>> {
-    state.agent(&command.agent).filter(|agent| agent.is_broken())?;
-    super::commands::waiting_session(state, command).filter(|_| command.action == Action::StartSession)
+    let agent = state.agent(&command.agent)?;
+    if !agent.is_broken() || command.action != Action::StartSession {
+        return None;
+    }
+    super::commands::waiting_session(state, command)
 }
 
-/// Places a session again after its start has failed on an unhealthy agent. That is no failure of the session. It waits if its
-/// files are there.
+/// Places a session again after its start has failed on an unhealthy agent. That does not count as a failure of the session.
+/// The session waits if its files are on that agent.
 pub(crate) fn leave_unhealthy(txn: &mut Txn<'_>, session: &Session, agent: &AgentId) {
     let id = commands::derived_id(txn);
     let reason = format!("agent {agent} cannot start sessions");
-    let is_bound = Claim::of(txn.state(), session)
+    let has_files = Claim::of(txn.state(), session)
         .place()
         .is_some_and(|place| place.is_binding);
-    if is_bound || session.options.is_exclusive() {
+    if has_files || session.options.is_exclusive() {
         // An earlier start may still use the files. An exclusive session keeps its agent's lease until the stop has completed.
         lifecycle::moving(txn, session, agent.clone(), id, &reason);
     } else {
@@ -342,8 +406,8 @@ pub(crate) fn leave_unhealthy(txn: &mut Txn<'_>, session: &Session, agent: &Agen
     }
 }
 
-/// Returns the session that waits for this start, if its home has a save, or if it would also leave its files behind on a lost
-/// machine.
+/// Returns the session that waits for this start, if [`replace_home`] may be applied to it: its home has a save, or the
+/// session would also leave its files behind on a lost machine.
 pub(crate) fn may_replace_home(state: &State, command: &Command) -> Option<Arc<Session>> {
     let session = super::commands::waiting_session(state, command)?;
     let may_leave = session.options.is_movable() && !session.options.has_persistent_home();
@@ -351,6 +415,7 @@ pub(crate) fn may_replace_home(state: &State, command: &Command) -> Option<Arc<S
     (can_go_on && matches!(command.payload, Payload::UseHome(_))).then_some(session)
 }
 
+/// Returns the home of a session if saves are enabled and at least one exists.
 fn restorable_home(state: &State, session: &Session) -> Option<SavedHome> {
     let home = state.saved_home(session.home.id()?)?;
     (home.saves.history.latest.is_some() && home.saves.is_enabled()).then_some(home)
@@ -372,7 +437,7 @@ pub(crate) fn replace_home(txn: &mut Txn<'_>, session: &Session, agent: &AgentId
     lifecycle::start_generation(txn, session, agent.clone(), id, StartCause::Restarted(&reason));
 }
 
-/// Returns true if an agent could take the session now. Its own must not be eligible.
+/// Returns true if an agent could take the session now. The caller ensures that its current agent is not eligible.
 fn has_room_elsewhere(state: &State, session: &Session) -> bool {
     placement::choose(state, &Demand::moving(session, &Claim::of(state, session))).is_ok()
 }
@@ -399,10 +464,10 @@ fn never_started(state: &State, session: &Session) -> bool {
             && start.acknowledged_at.is_none()
             && !matches!(start.state, CommandState::Acknowledged { .. })
     };
-    let is_new = Claim::of(state, session)
+    let has_no_files = Claim::of(state, session)
         .place()
         .is_none_or(|place| !place.is_binding);
-    is_new && !session.state.is_ending() && start.is_some_and(is_unanswered)
+    has_no_files && !session.state.is_ending() && start.is_some_and(is_unanswered)
 }
 
 /// Fails the open commands that a session has on its agent.

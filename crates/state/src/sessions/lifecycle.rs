@@ -9,8 +9,9 @@ use arcstr::ArcStr;
 use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, CommandId};
 
-use super::reported::ReportedSession;
-use super::{exclusive, placement, restart};
+use super::exclusive::{self, PreviousAgent};
+use super::reported::{ReportedSession, ReportedState};
+use super::{placement, restart};
 use crate::commands::{self, NewCommand};
 use crate::homes::{claim, saves};
 use crate::limits::{
@@ -38,7 +39,7 @@ pub(super) enum StartCause<'a> {
     Missing,
     /// The agent no longer has the session that it should wake.
     MissingAtWake,
-    /// A hibernated session is woken that its agent is known to have lost. Contains the reason for users.
+    /// A wake needs a new start, because the session is exclusive or its agent has lost it. Contains the reason for users.
     Woken(&'a str),
 }
 
@@ -68,6 +69,7 @@ pub(super) fn start_generation(
     if saves::moves::fetch(txn, &session, &agent) {
         return restoring(txn, session, agent, cause);
     }
+
     let pending = SessionState::Pending {
         deadline: deadline(txn, Some(&agent), SEND_TIMEOUT_MS),
     };
@@ -76,6 +78,8 @@ pub(super) fn start_generation(
         needs_restart: true,
     };
     let again = |verb| format!("started again: agent {agent} no longer {verb} it");
+
+    // Look at the place of the files before `for_start` can change it.
     let was_here = claim::Claim::of(txn.state(), &session)
         .place()
         .is_some_and(|place| *place.agent == agent);
@@ -101,6 +105,7 @@ pub(super) fn start_generation(
         Some(note) => format!("{reason}, {note}"),
         None => reason,
     };
+
     if matches!(cause, StartCause::Missing) {
         restart::forget_failures(&mut session);
     }
@@ -124,7 +129,7 @@ pub(super) fn start_generation(
     txn.put(kind, session)
 }
 
-/// Lets a session wait for its home. It takes its room on the agent now, and has the reason for its start.
+/// Lets a session wait for its home. The session already takes capacity on the agent, and keeps the reason for its later start.
 fn restoring(txn: &mut Txn<'_>, mut session: Session, agent: AgentId, cause: StartCause<'_>) -> Arc<Session> {
     let is_move = matches!(cause, StartCause::Placed) && session.restarted;
     let (kind, reason) = match cause {
@@ -151,10 +156,10 @@ fn restoring(txn: &mut Txn<'_>, mut session: Session, agent: AgentId, cause: Sta
 pub(super) fn exited(
     txn: &mut Txn<'_>,
     mut session: Session,
-    failed: bool,
     report: Option<&ReportedSession>,
     reason: &str,
 ) {
+    let failed = report.is_none_or(|report| report.state == ReportedState::Failed);
     let exit = report.and_then(|report| report.exit);
     let mut history = session.history();
     if let Some(report) = report {
@@ -165,13 +170,14 @@ pub(super) fn exited(
             .clone()
             .filter(|text| failed && text.len() <= MAX_JSON);
     }
+
     if restart::has_run_long(&session.state, txn.now()) {
-        history.end_row();
+        history.reset_backoff();
     }
     let decision = if session.options.is_exclusive() && matches!(exit, Some(Exit::Fenced | Exit::Unknown)) {
         restart::Decision::After(restart_backoff(history.restarts_in_a_row))
     } else if exit == Some(Exit::OutOfDisk) {
-        // Its files are still there, so it would fail again.
+        // The files that took the disk space are still there, so a restart would fail again.
         restart::Decision::End
     } else {
         restart::decide(&session.options, failed, &history)
@@ -180,11 +186,12 @@ pub(super) fn exited(
         history.restarts = history.restarts.saturating_add(1);
         history.restarts_in_a_row = history.restarts_in_a_row.saturating_add(1);
         if !failed {
-            history.excused_restarts = history.restarts_in_a_row;
+            history.restarts_at_last_success = history.restarts_in_a_row;
         }
     }
     let in_a_row = history.failures_in_a_row();
     session.history = (history != History::default()).then(|| Arc::new(history));
+
     match (decision, session.agent.clone()) {
         (restart::Decision::After(0), Some(agent)) => {
             let command = commands::derived_id(txn);
@@ -221,7 +228,7 @@ pub(super) fn end(
     reason: &str,
 ) -> Arc<Session> {
     let at = txn.now();
-    let mut done = &Payload::None;
+    let mut stop_payload = &Payload::None;
     let state = match cause {
         EndCause::Exited { failed: true } => SessionState::Failed { at },
         EndCause::Exited { failed: false } => SessionState::Terminated { at, command: None },
@@ -231,11 +238,13 @@ pub(super) fn end(
         },
         EndCause::Stopped(command) => {
             exclusive::confirm_end(txn.state(), &mut session);
-            // Clients take `terminated` with an exit for a program that has completed.
+            // Clear an earlier exit, because clients read `terminated` with an exit as a program that has completed.
             if let Some(history) = &mut session.history {
                 Arc::make_mut(history).exit = None;
             }
-            done = command.map_or(done, |command| &command.payload);
+            if let Some(command) = command {
+                stop_payload = &command.payload;
+            }
             SessionState::Terminated {
                 at,
                 command: command.map(|command| command.id.clone()),
@@ -243,17 +252,15 @@ pub(super) fn end(
         }
     };
     if session.is_deleted {
-        claim::release(txn, &mut session, done);
+        claim::release(txn, &mut session, stop_payload);
     }
     session.url = None;
     let session = enter(txn, session, state, reason);
+
     if let Some(grant) = session.host_grant() {
-        // An exit is no proof, because its start still has a permit. The stop revokes that.
-        if txn
-            .state()
-            .lease_of_copy(&session)
-            .is_some_and(|lease| !lease.is_revoked())
-        {
+        // An exit does not prove the end of an exclusive session, because its start still has a permit. A stop revokes the
+        // permit (decision 0042).
+        if txn.state().copy_holds_lease(&session) {
             let id = commands::derived_id(txn);
             commands::queue(txn, NewCommand::stop(txn, id, grant.agent.clone(), &session));
         }
@@ -282,7 +289,7 @@ pub(super) fn unassign(txn: &mut Txn<'_>, mut session: Session, reason: &str) ->
 pub(super) fn move_away(txn: &mut Txn<'_>, session: &Session, reason: &str) {
     let session = unassign(txn, session.clone(), reason);
     let command = commands::derived_id(txn);
-    place(txn, &session, command, true);
+    place(txn, &session, command, PreviousAgent::MayLeave);
 }
 
 /// Continues after the program of a `Moving` session has ended. A revert keeps the agent, also if that is cordoned.
@@ -291,25 +298,23 @@ pub(super) fn stopped_for_move(txn: &mut Txn<'_>, session: &Session) {
         .state()
         .saves_of_session(session)
         .is_some_and(|saves| saves.requests.revert_to.is_some());
-    match session.agent.clone().filter(|_| is_revert) {
-        Some(agent) => {
-            let command = commands::derived_id(txn);
-            start_generation(
-                txn,
-                session.clone(),
-                agent,
-                command,
-                StartCause::Restarted(&session.reason),
-            );
-        }
-        None => move_away(txn, session, &session.reason),
+    if is_revert && let Some(agent) = session.agent.clone() {
+        let command = commands::derived_id(txn);
+        let cause = StartCause::Restarted(&session.reason);
+        start_generation(txn, session.clone(), agent, command, cause);
+    } else {
+        move_away(txn, session, &session.reason);
     }
 }
 
-/// Starts a waiting session. Returns false, and notes the reason, if it must wait on. See [`placement::choose_again`] for
-/// `may_leave`.
-pub(super) fn place(txn: &mut Txn<'_>, session: &Session, command: CommandId, may_leave: bool) -> bool {
-    match placement::choose_again(txn.state(), session, may_leave) {
+/// Starts a waiting session. Returns false, and notes the reason, if it must keep waiting.
+pub(super) fn place(
+    txn: &mut Txn<'_>,
+    session: &Session,
+    command: CommandId,
+    previous_agent: PreviousAgent,
+) -> bool {
+    match placement::choose_again(txn.state(), session, previous_agent) {
         Ok(agent) => {
             start_generation(txn, session.clone(), agent, command, StartCause::Placed);
             true
@@ -344,7 +349,7 @@ pub(super) fn moving(
 pub(super) fn revert(txn: &mut Txn<'_>, session: &Session, reason: &str) {
     let previous = match session.state {
         SessionState::Pending { .. } | SessionState::Starting { .. } => {
-            return exited(txn, session.clone(), true, None, reason);
+            return exited(txn, session.clone(), None, reason);
         }
         SessionState::Hibernating { running_since, .. } => {
             PreviousState::Running { since: running_since }.into()
@@ -473,7 +478,11 @@ pub(super) fn terminate(
         stop.payload = claim::for_deletion(txn.state(), session);
     }
     commands::queue(txn, stop);
+
     let previous = match session.state {
+        // The stop of an exclusive session cannot be cancelled. The host lease may expire during the stop, and then nothing
+        // would start the session again.
+        _ if session.options.is_exclusive() => None,
         SessionState::Running { since, is_ready } => is_ready.then_some(PreviousState::Running { since }),
         SessionState::Hibernated { needs_restart } => Some(PreviousState::Hibernated { needs_restart }),
         SessionState::Pending { .. }
@@ -491,8 +500,7 @@ pub(super) fn terminate(
     let terminating = SessionState::Terminating {
         deadline: deadline(txn, session.agent.as_ref(), STOP_TIMEOUT_MS),
         command,
-        // The host lease may expire during the stop, and then nothing would start the session again.
-        previous: previous.filter(|_| !session.options.is_exclusive()),
+        previous,
     };
     enter(txn, session.clone(), terminating, reason)
 }
@@ -532,15 +540,18 @@ fn enter(txn: &mut Txn<'_>, mut session: Session, state: SessionState, reason: &
 
 /// Sets the state, and replaces the previous reason and note.
 fn set_state(txn: &Txn<'_>, session: &mut Session, state: SessionState, reason: &str) {
-    if matches!(
+    let is_suspended = matches!(
         state,
         SessionState::Hibernated { .. } | SessionState::Moving { .. }
-    ) || session.agent.is_none()
-    {
+    );
+    if is_suspended || session.agent.is_none() {
         restart::forget_failures(session);
     }
-    let waits_for = session.agent.as_ref().filter(|_| state.is_transitional());
-    session.note = offline_note(txn.state(), waits_for);
+    session.note = if state.is_transitional() {
+        offline_note(txn.state(), session.agent.as_ref())
+    } else {
+        None
+    };
     session.state = state;
     session.reason = cut(reason.to_owned()).into();
     session.restarted = false;

@@ -4,12 +4,18 @@
 //! owner, eligible, online, healthy, matches the constraints (platform, region, labels), can run the template, and has enough
 //! capacity. Of those, the least loaded one is selected that has not missed a heartbeat. A session with files runs only where
 //! they are, unless they are saved and can follow it.
+//!
+//! - [`choose`] decides from the session's files which agents are considered.
+//! - [`choose_among`] takes the least loaded of those for which [`obstacle`] finds nothing.
+//! - [`choose_again`] places a waiting session. It applies the rules of exclusive sessions before it calls [`choose`].
+//! - [`choose_for_home`] places a saved home that has no session.
 
 use std::fmt;
 use std::sync::Arc;
 
 use regent_types::AgentId;
 
+use super::exclusive::PreviousAgent;
 use crate::agents::load::Load;
 use crate::homes::claim::{Claim, Place};
 use crate::homes::saves::SavedHome;
@@ -27,8 +33,8 @@ pub(super) struct Demand<'a> {
     home: &'a Claim,
     /// The session may start with an empty home if the place of its files cannot run it.
     may_leave_files: bool,
-    /// Room goes to the queued sessions of other users first.
-    yields_to_queue: bool,
+    /// A user creates the session, or restarts it after its end. Room then goes to the queued sessions of other users first.
+    is_requested: bool,
     /// Number of agents for which a refusal gives the reason.
     max_reasons: usize,
 }
@@ -40,7 +46,7 @@ impl<'a> Demand<'a> {
             session,
             home,
             may_leave_files: false,
-            yields_to_queue: false,
+            is_requested: false,
             max_reasons: MAX_PLACEMENT_REASONS,
         }
     }
@@ -48,7 +54,7 @@ impl<'a> Demand<'a> {
     /// Returns the demand of a session that a user creates, or restarts after its end.
     pub(super) fn requested(session: &'a Session, home: &'a Claim) -> Self {
         Self {
-            yields_to_queue: true,
+            is_requested: true,
             ..Self::new(session, home)
         }
     }
@@ -68,28 +74,40 @@ pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<
     let Some(place) = demand.home.place() else {
         return choose_among(state, demand, &|_| true);
     };
-    let last = state.agent(place.agent).filter(|agent| place.includes(agent));
-    let why = last.map(|agent| obstacle(state, agent, demand));
+
+    // Prefer the agent that has the files, unless a restore of the home has failed there.
+    let holder = state.agent(place.agent).filter(|agent| place.includes(agent));
+    let holder_obstacle = holder.and_then(|agent| obstacle(state, agent, demand));
     let saves = demand.home.saves(state);
-    let has_failed = |saves: &Arc<Saves>| saves.transfer.failed_targets.contains(place.agent);
-    if matches!(why, Some(None)) && !saves.as_ref().is_some_and(has_failed) {
+    let has_failed_restore = saves
+        .as_ref()
+        .is_some_and(|saves| saves.transfer.failed_targets.contains(place.agent));
+    if holder.is_some() && holder_obstacle.is_none() && !has_failed_restore {
         return Ok(place.agent.clone());
     }
-    // An unhealthy machine is not lost. Another user may only have filled its disk.
-    let mut may_leave = demand.may_leave_files && !matches!(why, Some(Some(Obstacle::Unhealthy)));
+
+    // Files are not left behind on an unhealthy machine, because it is not lost. Another user may only have filled its disk.
+    let mut may_leave = demand.may_leave_files && !matches!(holder_obstacle, Some(Obstacle::Unhealthy));
+
+    // A saved home follows the session if its final save exists, or if the writer is online to make that save.
     if let Some(saves) = saves {
-        let is_final = saves.is_final() || last.is_none_or(|writer| is_given_up(writer, demand));
+        let is_final = saves.is_final() || holder.is_none_or(|writer| is_given_up(writer, demand));
         let can_follow = if is_final {
             saves.history.latest.is_some()
         } else {
-            last.is_some_and(|writer| writer.is_online())
+            holder.is_some_and(|writer| writer.is_online())
         };
         let is_confined = matches!(demand.home, Claim::Recorded(home) if confinement(state, home).is_some());
         if can_follow && !is_confined {
             return choose_target(state, demand, &saves);
         }
-        may_leave &= is_final;
+        // While a further save can come, the session waits instead of starting with an empty home.
+        if !is_final {
+            may_leave = false;
+        }
     }
+
+    // The files stay where they are. The session starts either without them, or on an agent that can reach them.
     if !place.is_binding || may_leave {
         return choose_among(state, demand, &|_| true);
     }
@@ -111,28 +129,36 @@ fn choose_target(
             can_restore(agent, saves, demand.session.options.has_persistent_home())
                 && !avoided.contains(&agent.id)
         };
-        let kept = target
-            .filter(|agent| is_able(agent))
-            .map(|agent| agent.id.clone());
-        match (
-            kept.map_or_else(|| choose_among(state, demand, &is_able), Ok),
-            avoided,
-        ) {
-            (Err(_), [_, later @ ..]) => avoided = later,
-            (chosen, _) => return chosen,
+        if let Some(target) = target
+            && is_able(target)
+        {
+            return Ok(target.id.clone());
         }
+        let chosen = choose_among(state, demand, &is_able);
+        if chosen.is_ok() || avoided.is_empty() {
+            return chosen;
+        }
+        // No agent is left, so admit the one whose failure is the oldest.
+        avoided = &avoided[1..];
     }
 }
 
-/// Returns true if a session does not wait for the unsaved changes on an offline agent. One that a drain has stopped waits as
-/// long as it would have waited there. For an exclusive one, [`choose_again`] has decided that.
+/// Returns true if a session does not wait for the unsaved changes on an offline writer.
 fn is_given_up(writer: &Agent, demand: &Demand<'_>) -> bool {
+    if writer.is_online() {
+        return false;
+    }
     let session = demand.session;
-    let is_new = demand.yields_to_queue || session.generation == 0;
-    let is_fenced = !is_new
-        && session.options.is_exclusive()
-        && session.host_grant().is_some_and(|grant| !grant.has_ended);
-    !writer.is_online() && (is_fenced || (writer.is_lost && (is_new || session.options.is_movable())))
+    let is_new = demand.is_requested || session.generation == 0;
+    if is_new {
+        return writer.is_lost;
+    }
+    // An exclusive session has left the writer without a confirmed stop. `choose_again` has already decided not to wait.
+    if session.options.is_exclusive() && session.host_grant().is_some_and(|grant| !grant.has_ended) {
+        return true;
+    }
+    // Any other session, such as one that a drain has stopped, waits as long as it would have waited on the writer.
+    writer.is_lost && session.options.is_movable()
 }
 
 fn can_restore(agent: &Agent, saves: &Saves, is_persistent: bool) -> bool {
@@ -154,30 +180,37 @@ pub(super) fn choose_for_home(state: &State, home: &SavedHome) -> Option<AgentId
         .user(&home.record.user)
         .filter(|user| Some(user.id) == home.record.user_id);
     let is_able = |agent: &&Arc<Agent>| {
+        let is_allowed = owner.map_or(agent.allowed.is_none(), |owner| may_run_on(owner, agent));
+        if !is_allowed || !can_restore(agent, saves, !home.record.is_temporary()) {
+            return false;
+        }
         let why = unsuitability(state, agent, placement).or_else(|| incompatibility(agent, *needs));
-        let is_open = why.is_none() && agent.problem().is_none();
-        can_restore(agent, saves, !home.record.is_temporary())
-            && owner.map_or(agent.allowed.is_none(), |owner| may_run_on(owner, agent))
-            && (is_open || (agent.id == saves.writer && matches!(why, None | Some(Obstacle::Cordoned))))
+        if agent.id == saves.writer {
+            // The writer may keep its home although it is cordoned or low on disk space.
+            matches!(why, None | Some(Obstacle::Cordoned))
+        } else {
+            why.is_none() && agent.problem().is_none()
+        }
     };
-    let target = saves.target().map(|target| &target.agent);
-    let failure = |id: &AgentId| {
-        saves
-            .transfer
-            .failed_targets
-            .iter()
-            .position(|failed| failed == id)
-    };
-    // Spares the leader's timer a search through all agents.
-    let kept = target
-        .filter(|id| failure(id).is_none())
-        .and_then(|id| state.agent(id));
+
+    // Keep the current target if possible. That spares the leader's timer a search through all agents.
+    let failed_targets = &saves.transfer.failed_targets;
+    if let Some(target) = saves.target()
+        && !failed_targets.contains(&target.agent)
+        && let Some(agent) = state.agent(&target.agent)
+        && is_able(&agent)
+    {
+        return Some(agent.id.clone());
+    }
+
+    // Prefer agents without a failed restore, or else with the oldest failure; then the writer; then the fewest saved homes.
     let rank = |agent: &&Arc<Agent>| {
+        let failure = failed_targets.iter().position(|failed| *failed == agent.id);
         let homes = state.index.saves_of_agent.get(&agent.id).map(imbl::OrdSet::len);
-        (failure(&agent.id), agent.id != saves.writer, homes)
+        (failure, agent.id != saves.writer, homes)
     };
-    let best = || state.agents().values().filter(is_able).min_by_key(rank);
-    Some(kept.filter(is_able).or_else(best)?.id.clone())
+    let best = state.agents().values().filter(is_able).min_by_key(rank)?;
+    Some(best.id.clone())
 }
 
 /// Adds to the reasons why only these agents were considered.
@@ -195,6 +228,7 @@ fn explain(place: Place<'_>, mut reasons: Vec<(AgentId, String)>) -> Vec<(AgentI
     reasons
 }
 
+/// Returns the least loaded suitable agent. An agent that has missed a heartbeat is chosen only if no other one is suitable.
 fn choose_among(
     state: &State,
     demand: &Demand<'_>,
@@ -224,20 +258,24 @@ fn choose_among(
     }
 }
 
-/// Returns the agent for a waiting session, or the reason why it waits on.
+/// Returns the agent for a waiting session, or the reason why it must keep waiting.
 ///
-/// An exclusive session waits for the end of its previous copy, and then prefers the agent that has its files. Unless it
-/// `may_leave`, it also waits for that agent while its lease is revoked, or while it is offline and not lost.
-pub(super) fn choose_again(state: &State, session: &Session, may_leave: bool) -> Result<AgentId, String> {
-    choose_for_waiting(state, session, may_leave, MAX_PLACEMENT_REASONS)
+/// An exclusive session waits for the end of its previous copy, and then prefers the agent that has its files.
+pub(super) fn choose_again(
+    state: &State,
+    session: &Session,
+    previous_agent: PreviousAgent,
+) -> Result<AgentId, String> {
+    choose_for_waiting(state, session, previous_agent, MAX_PLACEMENT_REASONS)
 }
 
 impl State {
     /// Returns the reason why a session without an agent waits now. The one in its record is from the last attempt.
     pub fn waiting_reason(&self, session: &Session) -> Option<String> {
-        session
-            .is_queued()
-            .then(|| choose_again(self, session, false).err())?
+        if !session.is_queued() {
+            return None;
+        }
+        choose_again(self, session, PreviousAgent::Await).err()
     }
 
     /// Returns the oldest of these waiting sessions that an agent can run now. They must have the same owner.
@@ -245,32 +283,59 @@ impl State {
         &self,
         waiting: impl Iterator<Item = &'a Arc<Session>>,
     ) -> Option<&'a Arc<Session>> {
-        // Without files and an earlier copy, only these values decide. Scripts queue thousands of equal sessions.
-        let kind = |session: &Session| {
-            let is_plain =
-                session.generation == 0 && matches!(session.home, SessionHome::Temporary(_, Files::None));
-            let options = Arc::as_ptr(&session.options);
-            is_plain.then_some((options, session.manifest.needs, session.cpu, session.memory))
-        };
+        // Scripts queue thousands of equal sessions, so skip those that equal the last refused one.
         let mut refused = None;
         for session in waiting {
-            if refused.is_none() || kind(session) != refused {
-                if choose_for_waiting(self, session, false, 0).is_ok() {
-                    return Some(session);
-                }
-                // An agent of StreamSpace can refuse a session for its name.
-                refused =
-                    kind(session).filter(|_| !self.agents().values().any(|agent| agent.is_streamspace()));
+            let key = PlacementKey::of(session);
+            if key.is_some() && key == refused {
+                continue;
             }
+            if choose_without_reasons(self, session).is_some() {
+                return Some(session);
+            }
+            // An agent of StreamSpace can refuse a session for its name, which is not part of the key.
+            let applies_to_equals =
+                key.is_some() && !self.agents().values().any(|agent| agent.is_streamspace());
+            refused = if applies_to_equals { key } else { None };
         }
         None
     }
 }
 
+/// Values that decide the placement of a new session without files, apart from its owner.
+#[derive(PartialEq)]
+struct PlacementKey {
+    /// Compared by address, because sessions with equal options share them.
+    options: *const SessionOptions,
+    needs: Needs,
+    cpu: u64,
+    memory: u64,
+}
+
+impl PlacementKey {
+    /// Returns `None` for a session whose placement can also depend on its files or on an earlier copy.
+    fn of(session: &Session) -> Option<Self> {
+        if session.generation != 0 || !matches!(session.home, SessionHome::Temporary(_, Files::None)) {
+            return None;
+        }
+        Some(Self {
+            options: Arc::as_ptr(&session.options),
+            needs: session.manifest.needs,
+            cpu: session.cpu,
+            memory: session.memory,
+        })
+    }
+}
+
+/// Returns the agent that a waiting session would get now, without the cost of listing why each agent refuses it.
+fn choose_without_reasons(state: &State, session: &Session) -> Option<AgentId> {
+    choose_for_waiting(state, session, PreviousAgent::Await, 0).ok()
+}
+
 fn choose_for_waiting(
     state: &State,
     session: &Session,
-    may_leave: bool,
+    previous_agent: PreviousAgent,
     max_reasons: usize,
 ) -> Result<AgentId, String> {
     if let Some(lease) = state.lease_of_copy(session) {
@@ -289,6 +354,8 @@ fn choose_for_waiting(
         max_reasons,
         ..demand
     };
+
+    // An exclusive session returns to its previous agent if possible.
     if let Some(previous) = session.host_grant().and_then(|grant| state.agent(&grant.agent)) {
         let has_files = home.saves(state).is_none_or(|saves| {
             saves.writer == previous.id && !saves.transfer.failed_targets.contains(&previous.id)
@@ -299,7 +366,8 @@ fn choose_for_waiting(
         let is_revoked = state
             .host_lease(&previous.id)
             .is_some_and(|lease| lease.is_revoked());
-        if !may_leave && (is_revoked || previous.host_lost_at().is_some()) {
+        let may_come_back = is_revoked || previous.host_lost_at().is_some();
+        if previous_agent == PreviousAgent::Await && may_come_back {
             return Err(format!(
                 "waiting for agent {}, or for its host timeout",
                 previous.id
@@ -318,7 +386,7 @@ pub(super) fn fits(state: &State, session: &Session, agent: &AgentId) -> bool {
 /// Returns the most fundamental reason why the agent cannot run the session.
 fn obstacle<'a>(state: &State, agent: &'a Agent, demand: &Demand<'a>) -> Option<Obstacle<'a>> {
     let session = demand.session;
-    // First, so that the reasons reveal nothing else about a reserved agent.
+    // Check the reservation first, so that the reasons reveal nothing else about a reserved agent.
     if agent.allowed.is_some()
         && !state
             .user(&session.user)
@@ -333,9 +401,7 @@ fn obstacle<'a>(state: &State, agent: &'a Agent, demand: &Demand<'a>) -> Option<
         .or_else(|| missing_storage(state, agent, demand))
         .or_else(|| foreign_volume(state, agent, demand))
         .or_else(|| missing_capacity(agent, 1, session.cpu, session.memory))
-        .or_else(|| {
-            (demand.yields_to_queue && is_promised(state, agent, session)).then_some(Obstacle::Promised)
-        })
+        .or_else(|| (demand.is_requested && is_promised(state, agent, session)).then_some(Obstacle::Promised))
 }
 
 /// Returns true if a session would take room that the leader is about to give to a queued session of another user.
@@ -347,13 +413,14 @@ fn is_promised(state: &State, agent: &Agent, session: &Session) -> bool {
     oldest.take(MAX_PROMISED).any(|waiting| {
         let cpu = session.cpu.saturating_add(waiting.cpu);
         let memory = session.memory.saturating_add(waiting.memory);
-        missing_capacity(agent, 2, cpu, memory).is_some()
+        let has_room_for_both = missing_capacity(agent, 2, cpu, memory).is_none();
+        !has_room_for_both
             && fits(state, waiting, &agent.id)
-            && choose_for_waiting(state, waiting, false, 0).is_ok_and(|chosen| chosen == agent.id)
+            && choose_without_reasons(state, waiting).is_some_and(|chosen| chosen == agent.id)
     })
 }
 
-/// An agent that is low on disk space takes no new homes. One of `StreamSpace` ignores limits.
+/// An agent that is low on disk space takes no new homes. An agent of `StreamSpace` cannot enforce a disk limit.
 fn missing_disk(agent: &Agent, demand: &Demand<'_>) -> Option<Obstacle<'static>> {
     let has_files = || {
         demand
@@ -388,15 +455,19 @@ fn missing_storage(
     agent: &Agent,
     Demand { session, home, .. }: &Demand<'_>,
 ) -> Option<Obstacle<'static>> {
-    let needs_it = session.options.is_movable() && session.options.has_persistent_home();
+    let home_must_move = session.options.is_movable() && session.options.has_persistent_home();
     let is_saved = || state.would_save(agent, &session.template, true) || home.saves(state).is_some();
-    (needs_it && agent.capabilities.home_storage.is_none() && !is_saved()).then_some(Obstacle::HomeStorage)
+    (home_must_move && agent.capabilities.home_storage.is_none() && !is_saved())
+        .then_some(Obstacle::HomeStorage)
 }
 
 /// An agent of `StreamSpace` would give the session the volume of an earlier one of its name.
 fn foreign_volume(state: &State, agent: &Agent, demand: &Demand<'_>) -> Option<Obstacle<'static>> {
-    let mut homes = agent.is_streamspace().then(|| state.homes_of_agent(&agent.id))?;
-    homes
+    if !agent.is_streamspace() {
+        return None;
+    }
+    state
+        .homes_of_agent(&agent.id)
         .any(|home| home.session == demand.session.name && Some(home.id) != demand.home.recorded_id())
         .then_some(Obstacle::NameHasVolume)
 }

@@ -20,9 +20,11 @@ const MAX_LISTED: usize = 10;
 
 /// Rejects a new session that exceeds the user's quota.
 pub(crate) fn check(state: &State, user: &User, cpu: u64, memory: u64) -> Result<(), Rejection> {
-    let Err(_) = check_usage(user, user.used, cpu, memory) else {
+    if check_usage(user, user.used, cpu, memory).is_ok() {
         return Ok(());
-    };
+    }
+
+    // The stored usage includes sessions whose stop waits for an offline agent. Count again without those that have waited long.
     let mut used = Usage::default();
     let mut names = Vec::new();
     for session in state.sessions_of_user(&user.name) {
@@ -58,8 +60,10 @@ impl State {
 
 /// A session counts with its limit for as long as it can have files.
 fn disk_of_session(session: &Session) -> u64 {
-    let counts = !session.state.is_final() || session.has_temporary_files();
-    session.options.disk.filter(|_| counts).unwrap_or_default()
+    if session.state.is_final() && !session.has_temporary_files() {
+        return 0;
+    }
+    session.options.disk.unwrap_or_default()
 }
 
 /// A home counts with the part of its size that its session does not cover.
@@ -81,7 +85,7 @@ pub(crate) fn check_disk(
     session: &Session,
     home: &Claim,
 ) -> Result<Option<u64>, Rejection> {
-    let (Some(max), limit) = (user.quota.disk, session.options.disk) else {
+    let Some(max) = user.quota.disk else {
         return Ok(session.options.disk);
     };
     let held = match home {
@@ -93,7 +97,8 @@ pub(crate) fn check_disk(
     };
     let others = state.disk_of(user).saturating_sub(held);
     let free = max.saturating_sub(others);
-    let limit = limit.unwrap_or_else(|| (free.min(DEFAULT_DISK) / MIN_DISK * MIN_DISK).max(MIN_DISK));
+    let default_limit = (free.min(DEFAULT_DISK) / MIN_DISK * MIN_DISK).max(MIN_DISK);
+    let limit = session.options.disk.unwrap_or(default_limit);
     if limit <= free.max(Memory::rounded(held).0) {
         return Ok(Some(limit));
     }

@@ -233,7 +233,7 @@ pub struct History {
     /// See [`Session::host_grant`].
     pub host: Option<HostGrant>,
     /// Restarts in a row up to the last exit with 0. They lengthen the backoff, but do not count against `maxRestarts`.
-    pub excused_restarts: u32,
+    pub restarts_at_last_success: u32,
     /// Restarts that the platform has made by itself during the current start. They are part of `restarts`.
     pub replacements: u32,
     /// Optional fields.
@@ -363,10 +363,10 @@ impl SessionTimer {
         match self {
             Self::Overdue => Some(session.state.deadline()?.0),
             Self::MaxDuration => {
-                let limit = session
-                    .options
-                    .max_duration
-                    .filter(|_| !session.state.is_ending())?;
+                if session.state.is_ending() {
+                    return None;
+                }
+                let limit = session.options.max_duration?;
                 Some(session.created_at.plus(limit).0)
             }
             Self::Idle => {

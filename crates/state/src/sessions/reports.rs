@@ -108,7 +108,7 @@ fn apply_state(txn: &mut Txn<'_>, session: &Session, report: &ReportedSession) -
             } else {
                 &report.reason
             };
-            lifecycle::exited(txn, session, failed, Some(report), reason);
+            lifecycle::exited(txn, session, Some(report), reason);
             true
         }
         (ReportedState::Running, SessionState::Hibernated { .. }) => {

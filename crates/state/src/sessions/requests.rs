@@ -137,19 +137,15 @@ pub(crate) fn share(txn: &mut Txn<'_>, name: &SessionName, with: &Audience, is_s
         ..Session::clone(&session)
     };
     make_room(txn, &session)?;
+
     let users = with.users.keys().map(|name| format!("user {name}"));
-    let guests: Vec<_> = users
-        .chain(
-            with.groups
-                .iter()
-                .map(|name| format!("group {name:.MAX_GROUP_NAME$}")),
-        )
-        .collect();
-    let reason = format!(
-        "{}shared with {}",
-        if is_shared { "" } else { "no longer " },
-        guests.join(", ")
-    );
+    let groups = with
+        .groups
+        .iter()
+        .map(|name| format!("group {name:.MAX_GROUP_NAME$}"));
+    let names: Vec<_> = users.chain(groups).collect();
+    let change = if is_shared { "shared" } else { "no longer shared" };
+    let reason = format!("{change} with {}", names.join(", "));
     Ok(txn
         .put_with_reason(EventKind::SessionUpdated, session, &reason)
         .into())
@@ -205,24 +201,24 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     let session = find_target(txn, op, |session| Permission::RestartSession(session))?;
     txn.state().require_absent::<Command>(&op.command)?;
     require_restartable(txn, &session)?;
-    let is_empty = op.empty_home;
-    if session.state.is_restoring() && !is_empty {
+    if session.state.is_restoring() && !op.empty_home {
         return Err(wrong_state(
             &session,
             "it starts when its files have arrived; --empty-home starts it without them",
         ));
     }
-    let home = claim::select_again(txn.state(), &session, is_empty)?;
-    if let Some(owner) = txn
-        .state()
-        .owner_of(&session)
-        .filter(|_| is_empty || session.state.is_final())
-    {
+
+    let home = claim::select_again(txn.state(), &session, op.empty_home)?;
+    // A live session that keeps its home already counts against the disk quota.
+    let needs_disk_quota = op.empty_home || session.state.is_final();
+    if needs_disk_quota && let Some(owner) = txn.state().owner_of(&session) {
         quota::check_disk(txn.state(), owner, &session, &home)?;
     }
     let agent = agent_for_restart(txn.state(), &session, &home)?;
+
     let mut session = Session::clone(&session);
-    if !txn.may(Permission::ActAsCluster) {
+    let is_manual = !txn.may(Permission::ActAsCluster);
+    if is_manual {
         require_admitted(txn.state(), &session, &agent)?;
         if txn.state().agent(&agent).is_some_and(|agent| agent.is_broken()) {
             return Err(wrong_state(
@@ -230,25 +226,33 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
                 &format!("agent {agent} cannot start sessions now; try again later"),
             ));
         }
-        let mut history = session.history();
-        // A session in its backoff has counted this restart already.
-        let is_counted = matches!(session.state, SessionState::Restarting { .. });
-        history.restarts = history.restarts.saturating_add((!is_counted).into());
-        history.end_row();
-        session.history = Some(Arc::new(history));
+        count_manual_restart(&mut session);
     }
+
     if session.waits_for_platform() {
         cancel_wait(txn, &session);
     }
     claim::take(txn, &mut session, home);
-    let cause = StartCause::Restarted(if is_empty {
+    let cause = StartCause::Restarted(if op.empty_home {
         "restarted with an empty home"
     } else {
         &op.reason
     });
     let session = lifecycle::start_generation(txn, session, agent, op.command.clone(), cause);
+    // A session that waits for its files has no start command yet.
     let command = (!session.state.is_restoring()).then(|| op.command.clone());
     Ok(Outcome::SessionAction { session, command })
+}
+
+/// Counts a restart that a user has requested, and resets the backoff.
+fn count_manual_restart(session: &mut Session) {
+    let mut history = session.history();
+    // A session in its backoff has counted this restart already.
+    if !matches!(session.state, SessionState::Restarting { .. }) {
+        history.restarts = history.restarts.saturating_add(1);
+    }
+    history.reset_backoff();
+    session.history = Some(Arc::new(history));
 }
 
 /// Cancels the start or wake that a session waits for, so that its next start is not queued behind it.
@@ -293,7 +297,9 @@ fn require_restartable(txn: &Txn<'_>, session: &Session) -> Result<(), Rejection
 
 /// Returns the agent on which a session restarts. An ended session needs capacity again.
 fn agent_for_restart(state: &State, session: &Session, home: &Claim) -> Result<AgentId, Rejection> {
-    if let Some(agent) = session.agent.clone().filter(|_| !session.state.is_final()) {
+    if !session.state.is_final()
+        && let Some(agent) = session.agent.clone()
+    {
         return Ok(agent);
     }
     placement::choose(state, &Demand::requested(session, home)).map_err(|reasons| {
@@ -322,12 +328,14 @@ pub(crate) fn end(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
 
 fn stop(txn: &mut Txn<'_>, op: &SessionOperation, ending: Ending) -> Applied {
     let mut session = find_target(txn, op, |session| Permission::DeleteSession(session))?;
-    let is_new_deletion = ending == Ending::Delete && !session.is_deleted;
-    let may_run = txn
-        .state()
-        .lease_of_copy(&session)
-        .is_some_and(|lease| !lease.is_revoked());
-    if session.state.is_final() && (is_new_deletion || (ending == Ending::Delete && may_run)) {
+    let is_deletion = ending == Ending::Delete;
+    let is_new_deletion = is_deletion && !session.is_deleted;
+
+    // An ended session only needs a cleanup. A repeated deletion cleans up again while an exclusive copy may still run, because
+    // a completed stop proves its end.
+    let may_run = txn.state().copy_holds_lease(&session);
+    let needs_cleanup = is_new_deletion || (is_deletion && may_run);
+    if session.state.is_final() && needs_cleanup {
         txn.state().require_absent::<Command>(&op.command)?;
         let mut session = Session::clone(&session);
         let command = remove_remains(txn, &mut session, Some(&op.command));
@@ -335,6 +343,8 @@ fn stop(txn: &mut Txn<'_>, op: &SessionOperation, ending: Ending) -> Applied {
         let session = txn.put(EventKind::SessionUpdated, session);
         return Ok(Outcome::SessionAction { session, command });
     }
+
+    // A session that is already being stopped gets another stop only if the first one would keep its files.
     if is_new_deletion || !session.state.is_ending() {
         txn.state().require_absent::<Command>(&op.command)?;
         session = stop_live(txn, &session, &op.command, ending, &op.reason);
@@ -348,18 +358,18 @@ fn stop(txn: &mut Txn<'_>, op: &SessionOperation, ending: Ending) -> Applied {
 /// Lets the agent remove what remains of an ended session, and its temporary home. Returns the stop command, with the given
 /// or a derived id. An agent that is offline gets its commands when it connects.
 fn remove_remains(txn: &mut Txn<'_>, session: &mut Session, id: Option<&CommandId>) -> Option<CommandId> {
-    let state = txn.state();
-    let agent = session.agent.as_ref().and_then(|id| state.agent(id));
-    let agent = agent
-        .filter(|agent| agent.leading().is_some())
-        .map(|agent| agent.id.clone());
-    let stop = agent.map(|agent| {
+    let agent = session.agent.as_ref().and_then(|id| txn.state().agent(id));
+    let mut stop_id = None;
+    if let Some(agent) = agent
+        && agent.leading().is_some()
+    {
+        let agent = agent.id.clone();
         let id = id.cloned().unwrap_or_else(|| commands::derived_id(txn));
         let stop = NewCommand::stop(txn, id, agent, session).with(claim::for_deletion(txn.state(), session));
-        commands::queue(txn, stop).id.clone()
-    });
+        stop_id = Some(commands::queue(txn, stop).id.clone());
+    }
     claim::release(txn, session, &Payload::None);
-    stop
+    stop_id
 }
 
 /// Deletes an ended session after its retention.
@@ -413,12 +423,15 @@ pub(crate) fn stop_live(
         let reason = reason_or("stopped while waiting for capacity");
         return lifecycle::end(txn, session.clone(), EndCause::Stopped(None), reason);
     };
-    let start = commands::open_command(txn.state(), session, &Action::StartSession)
-        .filter(|start| start.start == session.start());
-    if let Some(start) = start.filter(|start| !matches!(start.state, CommandState::Acknowledged { .. })) {
+
+    if let Some(start) = commands::open_command(txn.state(), session, &Action::StartSession)
+        && start.start == session.start()
+        && !matches!(start.state, CommandState::Acknowledged { .. })
+    {
         let cancelled = commands::cancelled(txn, "the session is being stopped");
         commands::finish(txn, &start, cancelled);
-        if !commands::was_sent(&start) && session.generation == 1 {
+        let never_reached_agent = !commands::was_sent(&start) && session.generation == 1;
+        if never_reached_agent {
             // The stop command is recorded as completed, so that callers can look it up like any other.
             let stop = queue(txn, session, agent, command, Action::StopSession);
             let result = "{\"message\":\"the session had not been started\"}".into();

@@ -35,12 +35,14 @@ pub(super) fn decide(options: &SessionOptions, failed: bool, history: &History) 
 impl History {
     /// Returns the number of restarts since the program has last run for long, or has exited with 0.
     pub(super) fn failures_in_a_row(&self) -> u32 {
-        self.restarts_in_a_row.saturating_sub(self.excused_restarts)
+        self.restarts_in_a_row
+            .saturating_sub(self.restarts_at_last_success)
     }
 
-    pub(super) fn end_row(&mut self) {
+    /// Resets the backoff, and the count of failures that `maxRestarts` limits.
+    pub(super) fn reset_backoff(&mut self) {
         self.restarts_in_a_row = 0;
-        self.excused_restarts = 0;
+        self.restarts_at_last_success = 0;
     }
 }
 
@@ -49,10 +51,10 @@ pub(super) fn has_run_long(state: &SessionState, now: Timestamp) -> bool {
     matches!(state, SessionState::Running { since, is_ready: true } if since.plus(RESTART_RESET_MS) <= now)
 }
 
-/// Begins a new row of failures, because the last run has ended in another way.
+/// Resets the backoff and the count of failures after a run that did not end with an exit, for example by a move.
 pub(super) fn forget_failures(session: &mut Session) {
     if let Some(history) = &mut session.history {
-        Arc::make_mut(history).end_row();
+        Arc::make_mut(history).reset_backoff();
     }
 }
 

@@ -8,10 +8,11 @@ use crate::commands::{self, NewCommand};
 use crate::homes;
 use crate::limits::MAX_QUEUE;
 use crate::record::{Action, Session};
+use crate::state::State;
 use crate::store::txn::Txn;
 
 /// Stops a live program that an agent reports while it is connected, unless the agent should have a session of that name.
-/// Returns false if it does not.
+/// Returns true if the program is such a stray.
 pub(super) fn stop_if_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSession) -> bool {
     let is_live = matches!(report.state, ReportedState::Running | ReportedState::Hibernated);
     let is_expected = txn.state().session(&report.name).is_some_and(|session| {
@@ -41,14 +42,7 @@ pub(super) fn stop_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSe
         .filter(|session| !is_foreign(session, report))
         .cloned();
     if let Some(session) = &session {
-        // It has found no other agent, so its program can go on.
-        let is_back = session.is_queued() && session.restarted && !session.options.is_exclusive();
-        let is_intact = report.state == ReportedState::Running && report.start.is_last_of(session);
-        let has_command = state.head_of_line(agent, Some(&report.name)).is_some();
-        let has_files = state
-            .saves_of_session(session)
-            .is_none_or(|saves| saves.is_ready_on(agent) && !saves.is_final());
-        if is_back && has_files && is_intact && !has_command && placement::fits(state, session, agent) {
+        if can_keep_running(state, session, agent, report) {
             let mut session = session.with_details(report.url.as_deref(), None);
             session.agent = Some(agent.clone());
             return lifecycle::running(txn, session, "", report.waits_for.as_deref());
@@ -57,6 +51,8 @@ pub(super) fn stop_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSe
             return;
         }
     }
+
+    // The seed is a placeholder. The command takes an id only if it is queued.
     let mut stop = NewCommand::new(
         ids.seed.clone(),
         agent.clone(),
@@ -79,6 +75,20 @@ pub(super) fn stop_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSe
         commands::queue(txn, stop);
         homes::defer_removals(txn, agent, &report.name);
     }
+}
+
+/// Returns true if a session that has left an agent, and has found no other one, can take back the program that still runs there.
+fn can_keep_running(state: &State, session: &Session, agent: &AgentId, report: &ReportedSession) -> bool {
+    let waits_after_leaving = session.is_queued() && session.restarted;
+    if !waits_after_leaving || session.options.is_exclusive() {
+        return false;
+    }
+    let runs_last_start = report.state == ReportedState::Running && report.start.is_last_of(session);
+    let has_command = state.head_of_line(agent, Some(&report.name)).is_some();
+    let has_files = state
+        .saves_of_session(session)
+        .is_none_or(|saves| saves.is_ready_on(agent) && !saves.is_final());
+    runs_last_start && has_files && !has_command && placement::fits(state, session, agent)
 }
 
 /// Returns true if the report is about another session of the same name.

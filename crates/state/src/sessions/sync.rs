@@ -5,7 +5,6 @@
 //! again; an exclusive one first waits for the expiry of the host lease. Sessions that only the agent knows are stopped.
 
 use std::collections::BTreeMap;
-use std::iter;
 use std::sync::Arc;
 
 use regent_types::session::SessionState as StateKind;
@@ -22,6 +21,7 @@ use crate::limits::{
     HIBERNATE_TIMEOUT_MS, SEND_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS,
 };
 use crate::record::{Action, Note, Session, SessionState};
+use crate::state::State;
 use crate::store::txn::Txn;
 
 /// Called when a connection has become the leading one. Restarts deadlines, and reconciles the sessions if the agent
@@ -38,9 +38,37 @@ pub(crate) fn agent_connected(
         None => sessions_in(txn, agent, StateKind::is_transitional),
     };
     for session in waiting {
+        // Read the session again, because the reconciliation may have changed it.
         if let Some(session) = txn.state().session(&session.name).cloned() {
             restart_deadline(txn, &session);
         }
+    }
+}
+
+/// Differences between the live sessions of an agent and its reports. Both lists are sorted by name.
+struct Differences<'a> {
+    mismatches: Vec<Mismatch<'a>>,
+    /// Reports with a name that no live session of the agent has.
+    strays: Vec<&'a ReportedSession>,
+}
+
+/// A live session that its agent has not reported, or that the report may change.
+struct Mismatch<'a> {
+    session: Arc<Session>,
+    /// Report with the same name. It can be about another start, or another session.
+    report: Option<&'a ReportedSession>,
+}
+
+impl Mismatch<'_> {
+    /// Returns true if the agent does not find an exclusive session that should be running under its host lease.
+    fn is_missing_exclusive(&self, state: &State) -> bool {
+        let session = &self.session;
+        let should_run = matches!(
+            session.state,
+            SessionState::Running { .. } | SessionState::Hibernating { .. }
+        );
+        let is_reported = self.report.is_some_and(|report| is_current(session, report));
+        should_run && state.copy_holds_lease(session) && !is_reported
     }
 }
 
@@ -48,55 +76,41 @@ pub(crate) fn agent_connected(
 fn apply_reports(
     txn: &mut Txn<'_>,
     agent: &AgentId,
-    all: &[ReportedSession],
+    reports: &[ReportedSession],
     ids: &mut Ids,
 ) -> Vec<Arc<Session>> {
-    let sorted: BTreeMap<_, _> = all.iter().map(|report| (&report.name, report)).collect();
-    let mut reports = sorted.into_values().peekable();
-    let mut differing = Vec::new();
-    let mut strays = Vec::new();
     let state = txn.state();
-    // Both sequences are sorted by name.
-    for (name, summary) in state.summaries_of_agent(agent) {
-        if summary.state.is_final() {
-            continue;
-        }
-        strays.extend(iter::from_fn(|| reports.next_if(|report| report.name < *name)));
-        let report = reports.next_if(|report| report.name == *name);
-        if !report.is_some_and(|report| summary.matches(report)) {
-            differing.extend(state.session(name).map(|session| (session.clone(), report)));
-        }
-    }
-    // A copy that the agent does not find may still run.
-    let is_in_doubt = |(session, report): &&(Arc<Session>, Option<&ReportedSession>)| {
-        matches!(
-            session.state,
-            SessionState::Running { .. } | SessionState::Hibernating { .. }
-        ) && state
-            .lease_of_copy(session)
-            .is_some_and(|lease| !lease.is_revoked())
-            && !report.is_some_and(|report| is_current(session, report))
-    };
-    if let Some((missing, _)) = differing.iter().find(is_in_doubt)
+    let Differences { mismatches, strays } = compare(state, agent, reports);
+
+    // An exclusive session that the agent does not find may still run. Only the expiry of the host lease proves its end.
+    if let Some(missing) = mismatches
+        .iter()
+        .find(|mismatch| mismatch.is_missing_exclusive(state))
         && !faults::seeded(Fault::NotFoundTrusted)
     {
         let reason = format!(
             "agent {agent} no longer finds the exclusive session {}",
-            missing.name
+            missing.session.name
         );
         hosts::revoke_lease(txn, agent, &reason);
-        // Its exclusive sessions have left it now.
-        return apply_reports(txn, agent, all, ids);
+        // The revocation has taken the exclusive sessions from the agent, so compare again.
+        return apply_reports(txn, agent, reports, ids);
     }
-    // Before the starts below, which may need the name or the home of a stray.
-    let foreign = differing.iter().filter_map(|(session, report)| {
-        report.filter(|report| is_foreign(session, report) || session.state.is_restoring())
-    });
-    for stray in strays.into_iter().chain(reports).chain(foreign) {
+
+    // Stop strays first, because the starts below may need their names or homes.
+    for stray in strays {
         stop_stray(txn, agent, stray, ids);
     }
+    for Mismatch { session, report } in &mismatches {
+        if let Some(report) = report
+            && (is_foreign(session, report) || session.state.is_restoring())
+        {
+            stop_stray(txn, agent, report, ids);
+        }
+    }
+
     let mut waiting = Vec::new();
-    for (session, report) in differing {
+    for Mismatch { session, report } in mismatches {
         let report = report.filter(|report| is_current(&session, report));
         match report {
             Some(report) => adopt(txn, &session, report),
@@ -107,6 +121,29 @@ fn apply_reports(
         }
     }
     waiting
+}
+
+/// Pairs the live sessions of an agent with its reports, in one pass over both in the order of their names.
+fn compare<'a>(state: &State, agent: &AgentId, reports: &'a [ReportedSession]) -> Differences<'a> {
+    let sorted: BTreeMap<_, _> = reports.iter().map(|report| (&report.name, report)).collect();
+    let mut reports = sorted.into_values().peekable();
+    let mut mismatches = Vec::new();
+    let mut strays = Vec::new();
+    for (name, summary) in state.summaries_of_agent(agent) {
+        if summary.state.is_final() {
+            continue;
+        }
+        while let Some(stray) = reports.next_if(|report| report.name < *name) {
+            strays.push(stray);
+        }
+        let report = reports.next_if(|report| report.name == *name);
+        let is_unchanged = report.is_some_and(|report| summary.matches(report));
+        if !is_unchanged && let Some(session) = state.session(name).cloned() {
+            mismatches.push(Mismatch { session, report });
+        }
+    }
+    strays.extend(reports);
+    Differences { mismatches, strays }
 }
 
 /// Pauses the deadlines of an agent's sessions while no connection leads it, and notes why.
@@ -142,6 +179,7 @@ fn adopt(txn: &mut Txn<'_>, session: &Arc<Session>, report: &ReportedSession) {
         session.state,
         SessionState::Running { .. } | SessionState::Hibernated { .. }
     );
+    // After a restore from a backup, the agent can have a later start. Record it, or the report would count as stale.
     if settled && !report.start.is_last_of(&session) {
         session = update(txn, &session, |session| match report.start {
             ReportedStart::Id(id) => session.started = id.revision,
@@ -214,11 +252,11 @@ fn restart_deadline(txn: &mut Txn<'_>, session: &Session) {
         | SessionState::Lost { .. } => return,
     };
     let deadline = ms.and_then(|ms| lifecycle::deadline(txn, session.agent.as_ref(), ms));
-    let waited = matches!(session.note.as_deref(), Some(Note::AgentOffline { .. }));
-    if session.state.deadline() != deadline || waited {
+    let has_offline_note = matches!(session.note.as_deref(), Some(Note::AgentOffline { .. }));
+    if session.state.deadline() != deadline || has_offline_note {
         update(txn, session, |session| {
             session.state.set_deadline(deadline);
-            if waited {
+            if has_offline_note {
                 session.note = None;
             }
         });

@@ -107,6 +107,9 @@ impl KeyIndex {
     /// Returns the oldest key if there are more keys or bytes than allowed.
     fn oldest_beyond(&self, keys: usize, bytes: u64) -> Option<[u8; 16]> {
         let is_beyond = self.by_time.len() > keys || self.bytes > bytes;
-        self.by_time.get_min().filter(|_| is_beyond).map(|(_, key)| *key)
+        if !is_beyond {
+            return None;
+        }
+        self.by_time.get_min().map(|(_, key)| *key)
     }
 }

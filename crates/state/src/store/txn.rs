@@ -148,7 +148,11 @@ impl<'a> Txn<'a> {
     pub(crate) fn record(&mut self, recorded: RecordedResult) {
         let contribution = &mut self.state.contribution;
         contribution.add(&Change::KeyRecorded, &(recorded.key, recorded.body));
-        let limited = recorded.by.clone().filter(|_| self.has_limits());
+        let limited = if self.has_limits() {
+            recorded.by.clone()
+        } else {
+            None
+        };
         self.state.recorded.insert(&Arc::new(recorded));
         while let Some(key) = self.state.recorded.beyond_limits(limited.as_ref()) {
             self.delete_recorded(key);

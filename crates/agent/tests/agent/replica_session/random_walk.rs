@@ -212,7 +212,10 @@ fn random_events_never_cause_actions_without_a_valid_guard() {
                 }
             }
             if let Some((token, until)) = session.lease_validity() {
-                assert!(!model.lost.contains(&token.0), "{step}: valid lease for a lost token");
+                assert!(
+                    !model.lost.contains(&token.0),
+                    "{step}: valid lease for a lost token"
+                );
                 assert!(until <= model.valid.get(&token.0).copied().unwrap_or(0), "{step}");
             }
         }
