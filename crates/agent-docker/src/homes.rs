@@ -86,7 +86,7 @@ impl Backend {
         let mut removed = self.remove_deep_volume(&name).await;
         if removed.as_ref().is_err_and(is_conflict) {
             // The engine keeps a volume for as long as an ended container refers to it.
-            self.remove_ended_containers(&scope, home, token).await?;
+            Box::pin(self.remove_ended_containers(&scope, home, token)).await?;
             removed = self.remove_deep_volume(&name).await;
         }
         if let Err(error) = removed

@@ -230,7 +230,7 @@ impl Runtime for DockerRuntime {
     fn complete_starts(&self) {
         let backend = Arc::clone(&self.backend);
         tokio::spawn(async move {
-            if let Err(error) = backend.open_gates().await {
+            if let Err(error) = Box::pin(backend.open_gates()).await {
                 tracing::warn!(%error, "failed to complete interrupted starts; they will time out");
             }
         });

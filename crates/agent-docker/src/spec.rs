@@ -295,6 +295,7 @@ mod tests {
                 is_persistent: false,
             },
             exclusive: None,
+            is_automatic_restart: false,
             disk: None,
             port: Some(PortSpec {
                 container_port: Some(3000),

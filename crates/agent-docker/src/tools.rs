@@ -137,7 +137,9 @@ impl Backend {
 
 async fn read_answer<T: DeserializeOwned>(pipe: &mut BoxedDuplex) -> Result<T, Error> {
     let mut line = String::new();
-    tokio::time::timeout(CALL_TIMEOUT, BufReader::new(pipe).read_line(&mut line))
+    // A larger buffer could take the next line out of the pipe, and lose it.
+    let mut reader = BufReader::with_capacity(1, pipe);
+    tokio::time::timeout(CALL_TIMEOUT, reader.read_line(&mut line))
         .await
         .map_err(io::Error::other)??;
     let result: Result<T, String> = serde_json::from_str(&line)

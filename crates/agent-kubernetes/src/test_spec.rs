@@ -55,6 +55,7 @@ pub(crate) fn spec() -> StartSpec {
             is_persistent: false,
         },
         exclusive: None,
+        is_automatic_restart: false,
         disk: None,
         port: None,
         network: regent_types::template::Network::Public,

@@ -79,6 +79,7 @@ async fn lifeline(data: &str, session: &str, script: &str) -> anyhow::Result<Exi
             is_persistent: false,
         },
         exclusive: None,
+        is_automatic_restart: false,
         disk: None,
         port: None,
         network: regent_types::template::Network::Public,

@@ -187,7 +187,7 @@ impl VerifiedAccount {
         new.max_role = old.max_role;
         user.account = Some(new);
         user.role = policy::limited(self.role, old.max_role);
-        user.groups = self.groups.clone();
+        user.groups.clone_from(&self.groups);
         Ok(user)
     }
 

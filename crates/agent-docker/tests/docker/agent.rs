@@ -130,6 +130,7 @@ pub(crate) fn spec(agent: &AgentId, session: &str, script: &str) -> StartSpec {
         generation: 1,
         home: regent_runtime::conformance::home(session),
         exclusive: None,
+        is_automatic_restart: false,
         disk: None,
         port: None,
         network: regent_types::template::Network::Public,

@@ -304,6 +304,7 @@ pub(crate) fn shell(name: SessionName, line: &str) -> StartSpec {
         memory_bytes: Some(32 << 20),
         generation: 1,
         exclusive: None,
+        is_automatic_restart: false,
         disk: None,
         port: None,
         network: regent_types::template::Network::Public,

@@ -66,6 +66,7 @@ fn spec(session: &str, script: &str) -> StartSpec {
         generation: 1,
         home: conformance::home(session),
         exclusive: None,
+        is_automatic_restart: false,
         disk: None,
         port: None,
         network: regent_types::template::Network::Public,

@@ -117,7 +117,7 @@ pub(super) fn run(core: &Arc<LogCore>, mut queue: mpsc::Receiver<WriteRequest>, 
             if faults::seeded(Fault::AcknowledgedBeforeSynced) {
                 // Hardly any crash would fall between the response to a client and the sync of the same batch.
                 batches += 1;
-                written.must_sync &= batches % 64 == 0;
+                written.must_sync &= batches.is_multiple_of(64);
             }
             sync_batch(core, &mut state, written);
         }

@@ -31,7 +31,7 @@ pub(crate) fn request_save(txn: &mut Txn<'_>, path: &HomePath, request: &SaveReq
         SaveRequest::DeleteSnapshot(name) => requests::delete_snapshot(txn, &home, name)?,
         SaveRequest::Revert(name) => revert(txn, &home, name)?,
         SaveRequest::Read(purpose) => {
-            requests::read(txn, &home, purpose, fallback_reader(txn.state(), &home))?
+            requests::read(txn, &home, purpose, fallback_reader(txn.state(), &home))?;
         }
         SaveRequest::Copy(snapshot, name) => {
             return Ok(requests::copy(txn, &home, snapshot.as_ref(), name)?.into());

@@ -30,7 +30,6 @@ pub(in crate::gateway) struct ConnectionParams {
 
 /// Action for `socket` to execute.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "an effect is executed at once")]
 pub(in crate::gateway) enum Effect {
     /// Propose `AgentConnected`, then call [`Connection::on_join_result`](super::Connection::on_join_result).
     Join(JoinRequest),
