@@ -7,11 +7,13 @@
 //! 3. The agent moves the container to the network of its user.
 //! 4. The gate sends packets to a reserved address until the filter rejects one. It then executes the program.
 //!
-//! The machine tracks the open connections of an ended container for days. So another tool lists the connections of the network
-//! before step 3, and afterwards deletes those that belong to no other container.
+//! The machine tracks the open connections of an ended container for days. They fill its table, and their packets would reach the
+//! next container with that address. So another tool lists the connections of the network before step 3, keeps running, and
+//! afterwards deletes those that belong to no other container.
 //!
 //! Invariant: safety rests on this order and not on the gate. A health check or `LD_PRELOAD` runs code before the gate opens.
 //! Each step follows from the engine's state, so another replica can repeat or complete a start.
+//! The order does not hold if an operator runs `docker restart`. A running agent then adds the filter late.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -74,6 +76,7 @@ impl Backend {
             self.check_user_files(id).await?;
         }
         let host = container.host_config.unwrap_or_default();
+        // The holder is the container that provides Regent's executable to sessions. See `regent_image`.
         self.start_holder(&host).await?;
 
         // A container that needs a filter gets its network only in `open_gate`.

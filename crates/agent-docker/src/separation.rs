@@ -1,4 +1,5 @@
-//! Keeps the networks of users apart, with one rule in the firewall of the engine's machine.
+//! Keeps the networks of users apart, with one rule in the firewall of the engine's machine: drop all packets from the
+//! bridge of one user to that of another.
 //!
 //! The engine's own rules are not enough: `--iptables=false` turns them off, and Docker 20.10 opens them while it creates any
 //! network. A tool adds the agent's rule, keeps running, and adds it again if a reload of the firewall removes it.
@@ -6,7 +7,8 @@
 //! Such a reload also removes the engine's rules, and with them the sessions' way to the internet. Only a restart of the engine
 //! restores those. An engine in that state cannot create a network, so the agent tries that, and is unhealthy while it fails.
 //!
-//! Invariant: once the agent has asked for separation, no session with a network starts or wakes without the rule.
+//! Invariant: after `DockerRuntime::separate_users`, which the agent calls at its start,
+//! no session with a network starts or wakes without the rule.
 
 use std::fs::File;
 use std::time::{Duration, Instant};
@@ -35,7 +37,7 @@ impl Backend {
         self.require_separation().await
     }
 
-    /// Adds the rule and tests the engine's firewall, unless nothing has disturbed them since the last success.
+    /// Adds the rule and tests the engine's firewall, at first and whenever the tool has found the rule missing or has ended.
     pub(crate) async fn require_separation(&self) -> Result<(), RuntimeError> {
         let mut state = self.separation.lock().await;
         let is_kept = state

@@ -171,6 +171,7 @@ impl Disk {
         let Some(limit) = &mut spec.disk else {
             return Ok(spec);
         };
+        // A new home is empty.
         if spec.home.may_create {
             return Ok(spec);
         }

@@ -7,6 +7,10 @@
 //!    unchanged entries of the draft give an exact snapshot. So the pause includes no hashing and no upload.
 //!
 //! If the changes are too large, another pass may reduce them. If that or the freeze fails, the draft is published as inexact.
+//! A file that changed while it was read can then mix old and new content.
+//!
+//! The *stamp* of an entry is a hash of its path and metadata, and the *fingerprint* of a home is the sum of all stamps. A *mark* is
+//! the id of a save, with the fingerprint that the home had when it equalled that save.
 
 use std::collections::HashSet;
 use std::io::{Cursor, Read as _};
@@ -27,6 +31,8 @@ use crate::walk::Home;
 
 /// Limit of passes. More rarely help: a program that changes more than can be copied usually goes on doing so.
 const MAX_PASSES: usize = 3;
+/// Limit of attempts to write one draft, while each finds more unreadable entries.
+const MAX_ATTEMPTS_PER_PASS: usize = 3;
 /// Memory of a copied entry besides its content.
 const ENTRY_BYTES: u64 = 1024;
 /// Tags of snapshots, for `restic restore latest --tag`.
@@ -88,7 +94,7 @@ pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64, is_last: bool) ->
     }
 
     // If the home has changed since the draft, only a freeze can make the save exact.
-    let home_equals_draft = changes.bytes.is_none();
+    let home_equals_draft = changes.home_equals_draft;
     let mut is_exact = home_equals_draft;
     if !home_equals_draft
         && !changes.exceed(max_copy_bytes)
@@ -103,6 +109,7 @@ pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64, is_last: bool) ->
         save: save
             .repository
             .publish(&draft.snapshot, tag, &home.root.stat().at(top)?)?,
+        // A frozen save has no fingerprint, because the next save must read its copied files again. See `copy_changes`.
         fingerprint: home_equals_draft.then_some(draft.fingerprint),
     };
     Ok(Outcome {
@@ -133,8 +140,9 @@ struct Draft {
 
 /// Difference between a home and a draft.
 struct Changes {
-    /// Memory for copies of all changed entries; `None` if the home equals the draft.
-    bytes: Option<u64>,
+    home_equals_draft: bool,
+    /// Memory for copies of all changed entries. Deleted entries need none.
+    bytes: u64,
     /// Paths of the first changed files.
     names: Vec<String>,
     /// First entry that cannot be saved.
@@ -143,7 +151,7 @@ struct Changes {
 
 impl Changes {
     fn exceed(&self, max_bytes: u64) -> bool {
-        self.bytes.is_some_and(|bytes| bytes > max_bytes)
+        !self.home_equals_draft && self.bytes > max_bytes
     }
 }
 
@@ -161,7 +169,7 @@ impl Save<'_> {
     /// and is written again without them.
     fn pass(&self, parent: Option<&Snapshot>) -> Result<Draft> {
         let mut parent = parent.cloned();
-        for _ in 0..MAX_PASSES {
+        for _ in 0..MAX_ATTEMPTS_PER_PASS {
             let unreadable = self.home.unreadable.lock().len();
             let draft = self.write(parent.as_ref(), &|| self.read_entries())?;
             if self.home.unreadable.lock().len() == unreadable {
@@ -176,7 +184,7 @@ impl Save<'_> {
             .values()
             .next()
             .cloned()
-            .expect("each pass has added one"))
+            .expect("each attempt has added one"))
     }
 
     fn read_entries(&self) -> Entries {
@@ -207,7 +215,8 @@ impl Save<'_> {
             }
         })?;
         Ok(Changes {
-            bytes: (scan.fingerprint != Some(draft.fingerprint)).then_some(bytes),
+            home_equals_draft: scan.fingerprint == Some(draft.fingerprint),
+            bytes,
             names,
             skipped: scan.skipped,
         })

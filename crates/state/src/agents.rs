@@ -231,7 +231,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
         && txn.state().sessions_of_agent(id).any(|session| {
             session.options.is_movable()
                 || session.state.is_restoring()
-                || hosts::returns_by_itself(txn.state(), session)
+                || hosts::is_restored_automatically(txn.state(), session)
         })
     {
         // Its sessions must not be placed on it again.

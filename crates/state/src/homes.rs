@@ -330,7 +330,7 @@ pub(crate) fn measured(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, id: Hom
 
 /// Deletes a home, at once or as soon as an agent can.
 pub(crate) fn remove(txn: &mut Txn<'_>, home: Home) -> Arc<Home> {
-    let home = retire(txn, home, HomeState::Deleting);
+    let home = release_name(txn, home, HomeState::Deleting);
     remove_saves(txn, &home);
 
     let agents = agents_with_access(txn.state(), &home);
@@ -465,7 +465,7 @@ pub(crate) fn orphan(txn: &mut Txn<'_>, user: &User) {
     for mut home in homes {
         home.disown();
         let state = expiring(txn, ORPHAN_RETENTION_MS);
-        retire(txn, home, state);
+        release_name(txn, home, state);
     }
 }
 
@@ -504,7 +504,7 @@ fn expiring(txn: &Txn<'_>, for_ms: u64) -> HomeState {
 }
 
 /// Sets the state of a home, and frees its name for another one.
-fn retire(txn: &mut Txn<'_>, home: Home, state: HomeState) -> Arc<Home> {
+fn release_name(txn: &mut Txn<'_>, home: Home, state: HomeState) -> Arc<Home> {
     let name = HomeName::generated(home.name.as_str(), home.id);
     put(txn, Home { name, state, ..home })
 }

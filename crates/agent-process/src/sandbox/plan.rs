@@ -46,12 +46,12 @@ pub(crate) struct View {
     pub(super) mounts: Vec<(PathBuf, PathBuf)>,
     /// Links in `/etc` that lead out of the mounts. Only the agent knows them.
     #[serde(skip)]
-    pub(super) leaving: Vec<PathBuf>,
+    pub(super) outside_links: Vec<PathBuf>,
     /// Folders into which no such link is followed.
     #[serde(skip)]
-    pub(super) hidden: Vec<PathBuf>,
+    pub(super) never_linked: Vec<PathBuf>,
     /// Like `mounts`, for the targets of those links at the start of the session.
-    pub(super) linked: Vec<(PathBuf, PathBuf)>,
+    pub(super) link_targets: Vec<(PathBuf, PathBuf)>,
     /// Target and path of each symbolic link, such as `/bin` on most systems.
     pub(super) links: Vec<(PathBuf, PathBuf)>,
     /// Folders below the mounts that are covered by empty ones.

@@ -60,7 +60,7 @@ const MAX_HOPS: usize = 40;
 const DEFAULT_SHM_BYTES: u64 = 512 << 20;
 
 impl View {
-    /// Returns a view of the system and of `shared`. It hides each folder in `secrets`, and the folder of each file in it.
+    /// Returns a view of the system and of `shared`. A secret can be a folder or a file; for a file, its whole folder is hidden.
     pub(crate) fn new(shared: &[PathBuf], secrets: &[PathBuf]) -> io::Result<Self> {
         let mut view = Self::default();
         let system = SYSTEM.into_iter().map(Path::new).filter(|path| path.exists());
@@ -68,7 +68,7 @@ impl View {
             view.share(path)?;
         }
 
-        view.hidden = NEVER_LINKED.map(PathBuf::from).into();
+        view.never_linked = NEVER_LINKED.map(PathBuf::from).into();
         for secret in secrets {
             view.hide(secret)?;
         }
@@ -90,6 +90,7 @@ impl View {
             )));
         }
 
+        // A link such as `/bin` to `/usr/bin` stays a link.
         let is_link_into_usr = source != path && source.starts_with("/usr");
         let is_top_level = path.parent() == Some(Path::new("/"));
         if is_link_into_usr && is_top_level {
@@ -109,7 +110,7 @@ impl View {
             Some(parent) if !secret.is_dir() => parent,
             _ => secret.as_path(),
         };
-        self.hidden.push(folder.to_owned());
+        self.never_linked.push(folder.to_owned());
 
         for (source, destination) in &self.mounts {
             if let Ok(below) = folder.strip_prefix(source)
@@ -135,14 +136,14 @@ impl View {
             for path in entries(&folder) {
                 if path.is_symlink() {
                     if self.first_path_outside(&path).is_some() {
-                        self.leaving.push(path);
+                        self.outside_links.push(path);
                     }
-                } else if path.is_dir() && is_public(&path) && !self.is_hidden(&path) {
+                } else if path.is_dir() && is_public(&path) && !self.is_never_linked(&path) {
                     folders.push(path);
                 }
             }
         }
-        if self.current().linked.len() == MAX_LINKED {
+        if self.current().link_targets.len() == MAX_LINKED {
             tracing::warn!(
                 "/etc links to too many files that sandboxes do not see; add their folders with --process-share"
             );
@@ -151,17 +152,17 @@ impl View {
 
     /// Returns the view with those targets of the links that are public now.
     pub(super) fn current(&self) -> Self {
-        let mut linked: Vec<_> = self
-            .leaving
+        let mut link_targets: Vec<_> = self
+            .outside_links
             .iter()
             .filter_map(|link| self.mount_for_link(link))
             .collect();
         // The mount of a folder also serves the links into that folder.
-        linked.sort_by(|(_, a), (_, b)| a.cmp(b));
-        linked.dedup_by(|(_, inner), (_, outer)| inner.starts_with(outer));
-        linked.truncate(MAX_LINKED);
+        link_targets.sort_by(|(_, a), (_, b)| a.cmp(b));
+        link_targets.dedup_by(|(_, inner), (_, outer)| inner.starts_with(outer));
+        link_targets.truncate(MAX_LINKED);
         Self {
-            linked,
+            link_targets,
             ..self.clone()
         }
     }
@@ -170,14 +171,14 @@ impl View {
     fn mount_for_link(&self, link: &Path) -> Option<(PathBuf, PathBuf)> {
         let source = fs::canonicalize(link).ok()?;
         let destination = self.first_path_outside(link)?;
-        if self.is_hidden(&source) || self.is_hidden(&destination) {
+        if self.is_never_linked(&source) || self.is_never_linked(&destination) {
             return None;
         }
 
         // A mount further up would cover a part of the view, or reveal a hidden folder.
         let is_above_known_path = self
             .visible_paths()
-            .chain(&self.hidden)
+            .chain(&self.never_linked)
             .any(|path| path.starts_with(&destination) || path.starts_with(&source));
         if is_above_known_path || is_built_by_sandbox(&source) {
             return None;
@@ -213,8 +214,8 @@ impl View {
         self.mounts.iter().chain(&self.links).map(|(_, path)| path)
     }
 
-    fn is_hidden(&self, path: &Path) -> bool {
-        self.hidden.iter().any(|folder| path.starts_with(folder))
+    fn is_never_linked(&self, path: &Path) -> bool {
+        self.never_linked.iter().any(|folder| path.starts_with(folder))
     }
 
     /// Keeps later mounts of the machine out of the calling sandbox, because they would be writable. Fails if one has arrived.
@@ -248,7 +249,7 @@ impl View {
         let parents = self
             .mounts
             .iter()
-            .chain(&self.linked)
+            .chain(&self.link_targets)
             .flat_map(|(_, destination)| destination.ancestors().skip(1));
         parents
             .filter(|folder| folder.parent().is_some())
@@ -342,7 +343,7 @@ pub(super) fn mount(bwrap: &mut Command, launch: &LaunchRecord, plan: &Plan, fol
         bwrap.arg("--bind").arg(folder.tmp()).arg(path);
     }
     mount_system(bwrap, plan);
-    for (source, destination) in &plan.view.linked {
+    for (source, destination) in &plan.view.link_targets {
         bwrap.arg("--ro-bind").args([source, destination]);
     }
     bwrap.arg("--bind").args([&plan.home, &launch.program.home]);

@@ -1,6 +1,6 @@
 //! Decides when to measure the sessions, and which ones to halt. Receives times and measurements; does no I/O.
 //!
-//! A session is halted in two cases:
+//! A *halt* ends the program and keeps its files. The *reserve* is the space that the agent keeps free. A session is halted if:
 //!
 //! - It is larger than its limit.
 //! - The free space is below the reserve, and it has grown most since the disk last had room.
@@ -278,6 +278,7 @@ impl DiskPolicy {
                     session: watched.target.session.clone(),
                     start_id: watched.target.start_id,
                     finding: Finding::OutOfDisk(format!("{reason}. Restart it to delete files")),
+                    // The service ignores the report if a command has interrupted the session.
                     outdated: running.clone(),
                 });
             }
@@ -324,9 +325,13 @@ impl WatchedSession {
         self.has_measurement_failed = false;
         self.usage = Some(usage);
         self.baseline.get_or_insert(usage.total);
-        // A home above its limit may keep its size, but not take back the space that its owner has freed.
+        // The tolerated size only shrinks: a home above its limit must not take back the space that its owner has freed.
         if let Some(limit) = &mut self.limit {
-            limit.tolerated = Some(limit.tolerated.unwrap_or(u64::MAX).min(usage.total.bytes));
+            limit.tolerated = Some(match limit.tolerated {
+                Some(tolerated) => tolerated.min(usage.total.bytes),
+                // The home could not be measured before the start. An automatic restart has `Some(0)` instead.
+                None => usage.total.bytes,
+            });
         }
     }
 

@@ -2,6 +2,14 @@
 //!
 //! [`Duty::plan`] decides what happens to the copy, and [`Execution`] does it. Invariant: a job overwrites or deletes a copy only
 //! if no program uses it.
+//!
+//! | term | meaning |
+//! | --- | --- |
+//! | ticket | Revision of the state from which the cluster derived the job. |
+//! | origin | Stamp on a copy: the ticket of its last save or restore. A copy with a lower origin than the job names is outdated. |
+//! | transfer | Identifies a move. A restore may overwrite what an earlier restore of the same move has written. |
+//! | assignment | Stamp on a copy: the revision at which the home last got another owner. |
+//! | rescue | Save of an old copy whose files no save has. It becomes a snapshot, and not the current state of the home. |
 
 use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{ObservedState, RuntimeError, RuntimeKind, run_blocking};
@@ -144,6 +152,7 @@ impl SaveService {
                 result
             }
             Plan::Restore { save, transfer } => return execution.restore(save, transfer).await,
+            // The copy has files that no save has, so it stays. The cluster answers `Found` with a rescue.
             Plan::DeleteIfUnchanged if !execution.is_unchanged().await? => JobResult::Found,
             Plan::DeleteIfUnchanged | Plan::Delete => execution.delete().await?,
         };
@@ -340,10 +349,11 @@ impl Execution<'_, '_> {
 
     async fn is_unchanged(&mut self) -> Result<bool, Failure> {
         let compared = self.helper.run(Task::Compare, self.mark()).await?;
+        let equals_save = compared.is_exact;
         match compared.skipped {
             // The copy is unchanged except for a skipped file. No save has that file, and another rescue would skip it too.
-            Some(error) if compared.is_exact => Err(Failure::new(error)),
-            _ => Ok(compared.is_exact),
+            Some(error) if equals_save => Err(Failure::new(error)),
+            _ => Ok(equals_save),
         }
     }
 

@@ -9,8 +9,8 @@ use regent_types::{AgentId, HomeId, HomeName, Revision, SessionName};
 
 use super::record::{Files, Home, HomeFields, HomeState, SessionHome};
 use super::{
-    check_leftover_limits, check_persistent_limits, expiring, put, remove, remove_saves, require_chosen,
-    require_not_deleting, require_not_trashed, require_unused, retire,
+    check_leftover_limits, check_persistent_limits, expiring, put, release_name, remove, remove_saves,
+    require_chosen, require_not_deleting, require_not_trashed, require_unused,
 };
 use crate::faults::{self, HomeFault};
 use crate::limits::ENDED_RETENTION_MS;
@@ -284,11 +284,11 @@ fn leave(txn: &mut Txn<'_>, session: &Session) {
         None => {}
         Some(home) if home.files == Files::None => drop(remove(txn, home)),
         Some(home) if session.options.has_persistent_home() && matches!(home.files, Files::Created(_)) => {
-            retire(txn, home, HomeState::Persistent);
+            release_name(txn, home, HomeState::Persistent);
         }
         Some(home) => {
             let state = expiring(txn, ENDED_RETENTION_MS);
-            retire(txn, home, state);
+            release_name(txn, home, state);
         }
     }
 }

@@ -15,6 +15,14 @@
 //! An agent has at most one role for a home. The writer saves it, the *target* of a move restores it, and an agent with an *old
 //! copy* deletes that copy. If an old copy has files that no save has, its agent first *rescues* them into a snapshot.
 //!
+//! | save | meaning |
+//! | --- | --- |
+//! | *latest* | The newest one that was committed. |
+//! | *exact* | All its files are from one moment. |
+//! | *partial* | It lacks a file that could not be read. |
+//! | *final* | A move need not wait for another: it was made after the end of the program, or the writer was given up. |
+//! | *restore point* | The one to restore after a loss: the latest, or the newest exact one if the template requires that. |
+//!
 //! Each job has a *ticket*: the revision from which it was derived. A transition that makes running jobs outdated records its own
 //! revision, for example in [`SaveJobs::based`], and reports with an older ticket are rejected.
 //!

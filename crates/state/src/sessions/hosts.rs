@@ -8,10 +8,16 @@
 //! | --- | --- | --- |
 //! | The host timeout of an offline agent ends. | [`timed_out`] | Sessions move if they may. The others keep waiting. |
 //! | An agent is declared lost or deleted. | [`give_up`] | Sessions move if they may. The others end as lost. |
+//! | The host lease of an agent ends. | [`unassign_exclusive`], [`place_exclusive`] | Its exclusive sessions have ended, and start again. |
 //! | An owner stops waiting for an offline agent. | [`continue_from_save`] | The session moves with its last save. |
 //! | An agent is drained. | [`drain_step`], [`begin_move`] | Programs are stopped before their sessions move. |
 //! | A start fails on an unhealthy agent. | [`leave_unhealthy`] | The session is placed again. |
 //! | An agent does not find a home. | [`replace_home`] | The session gets its last save, or an empty home. |
+//!
+//! A session is *movable* if it has `onHostLost: replace` or is exclusive. With `restore`, it leaves a lost machine if it has a
+//! recent save. With `wait`, it stays until a person decides.
+//!
+//! This file decides for one session. `drain` in `timers.rs` limits how many sessions of an agent move at a time.
 
 use std::sync::Arc;
 
@@ -67,7 +73,7 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
     for session in sessions_in(txn, id, |state| !state.is_final()) {
         let state = txn.state();
         let can_start_elsewhere = never_started(state, &session) && has_room_elsewhere(state, &session);
-        let should_move = moves_unconfirmed(state, &session) || can_start_elsewhere;
+        let should_move = may_move_without_stop(state, &session) || can_start_elsewhere;
         // An exclusive session stays while its host lease lasts: a machine that still renews the lease is not lost.
         if should_move && state.lease_of_copy(&session).is_none() {
             fail_commands_of(txn, &session, &reason);
@@ -83,14 +89,14 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
 /// Lets the sessions with `onHostLost: restore` leave a lost agent.
 fn restore_elsewhere(txn: &mut Txn<'_>, agent: &AgentId, reason: &str) {
     for session in sessions_in(txn, agent, |state| !state.is_final()) {
-        if returns_by_itself(txn.state(), &session) {
+        if is_restored_automatically(txn.state(), &session) {
             leave_with_last_save(txn, &session, agent, reason);
         }
     }
 }
 
 /// Returns true if a session has `onHostLost: restore`, and its last save lacks only the most recent changes.
-pub(crate) fn returns_by_itself(state: &State, session: &Session) -> bool {
+pub(crate) fn is_restored_automatically(state: &State, session: &Session) -> bool {
     let options = &session.options;
     if options.on_host_lost != Some(HostLostPolicy::Restore)
         || options.is_exclusive()
@@ -242,7 +248,7 @@ pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str) {
     moves::abandon(txn, id, |_| true);
     revoke_lease(txn, id, &reason);
     for session in sessions_in(txn, id, |state| !state.is_final()) {
-        if moves_unconfirmed(txn.state(), &session) {
+        if may_move_without_stop(txn.state(), &session) {
             lifecycle::move_away(txn, &session, &reason);
         } else {
             lifecycle::end(txn, Session::clone(&session), EndCause::AgentLost, &reason);
@@ -256,7 +262,7 @@ pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str) {
 }
 
 /// Returns true if the session moves although its agent has not confirmed the end of its program.
-fn moves_unconfirmed(state: &State, session: &Session) -> bool {
+fn may_move_without_stop(state: &State, session: &Session) -> bool {
     // A session that waits for its files has not started on this agent.
     if session.state.is_restoring() {
         return true;

@@ -1,6 +1,6 @@
 //! Moves saved homes between agents, and starts the sessions that wait for them.
 //!
-//! [`next_step`] is the only rule, for drains, lost machines, reverts and repairs alike. It reads only the current state, and
+//! [`next_step`] moves homes for drains, lost machines, reverts and repairs alike. It reads only the current state, and
 //! [`settle`] applies its steps until the home has to wait for an agent. That happens in the entry that reports the result of a
 //! job. After all other changes, the leader's timer proposes a [`review`].
 //!
@@ -9,6 +9,9 @@
 //! 1. [`Step::SetTarget`]: the target begins to restore the saves of the writer.
 //! 2. [`Step::HandOver`]: the target has the final save, and becomes the writer.
 //! 3. [`Step::Start`]: the session, which has waited in the state `Restoring`, starts on the new writer.
+//!
+//! A home follows its session, and `hosts` decides when a session leaves an agent. So `hosts` chooses the first target in a drain.
+//! If a target goes offline, nothing happens here until its host timeout ends, and `hosts` places the waiting session again.
 //!
 //! Invariant: a home changes its agent only while no session uses it, or while its session waits for it.
 
@@ -145,6 +148,7 @@ fn step_for_waiting(state: &State, saves: &Saves, session: &Arc<Session>) -> Opt
 
     // The session starts if the home is on its agent. After a failed move, it returns to the writer's untouched files.
     let writer = &saves.writer;
+    // Only a failed job of the writer or the target is an error. An agent that is offline reports none.
     let error = saves.obstacle().cloned();
     if saves.is_ready_on(writer) {
         let has_arrived = session.agent.as_ref() == Some(writer);
@@ -236,7 +240,8 @@ impl State {
     pub fn homes_to_drain(&self, agent: &AgentId) -> impl Iterator<Item = SavedHome> {
         self.saved_homes_on(agent).filter(move |home| {
             let saves = &home.saves;
-            if saves.writer != *agent || self.is_job_due(home, agent) {
+            let is_target_or_has_old_copy = saves.writer != *agent;
+            if is_target_or_has_old_copy || self.is_job_due(home, agent) {
                 return true;
             }
             saves.is_enabled() && (!saves.is_final() || wanted_target(self, home).is_some())

@@ -7,6 +7,13 @@
 //! 2. Each node proposes the manifests that the log does not include, and `adoption` applies them. The newest one wins.
 //! 3. After the wait, the nodes write manifests again.
 //!
+//! A manifest's version names the cluster that wrote it, and a revision. A restored cluster has a new id and continues with higher
+//! revisions, so versions of different clusters can be compared. A lower revision can still hold files that the log lacks:
+//!
+//! 1. Cluster A is backed up at revision 10, and writes a save and its manifest to one store at revision 20.
+//! 2. Cluster B is restored from the backup while that store is offline, and continues at revision 1000.
+//! 3. Cluster C is restored from B, and the store returns. C knows version (B, 1000), which does not descend from (A, 20).
+//!
 //! [`State::manifest_job`] decides both directions. Invariant: a manifest is overwritten only after the log includes it.
 
 use std::collections::BTreeSet;

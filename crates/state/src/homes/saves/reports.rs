@@ -94,7 +94,7 @@ struct Report<'a> {
     /// Save that the job has made.
     save: Option<Save>,
     /// True if no program has used the home since the job began.
-    has_all_files: bool,
+    was_home_unused: bool,
 }
 
 /// Applies the result of a job.
@@ -107,7 +107,7 @@ pub(crate) fn apply(txn: &mut Txn<'_>, op: &ReportJob) -> Result<Reported, Rejec
     let report = Report::check(txn, op, &home).ok_or_else(outdated)?;
     let is_repository_changed = report.update_repository(txn);
 
-    if matches!((report.role, &op.result), (Role::Writer, JobResult::Missing)) && report.has_all_files {
+    if matches!((report.role, &op.result), (Role::Writer, JobResult::Missing)) && report.was_home_unused {
         moves::lose_files(txn, &home);
         return Ok(Reported::Changed);
     }
@@ -174,7 +174,7 @@ impl<'a> Report<'a> {
             role,
             repository,
             save: None,
-            has_all_files: op.ticket >= saves.jobs.started && txn.state().is_quiet(home),
+            was_home_unused: op.ticket >= saves.jobs.started && txn.state().is_quiet(home),
         };
         if let JobResult::Saved {
             save,
@@ -235,6 +235,7 @@ impl<'a> Report<'a> {
             }
         }
 
+        // The job has failed, or its save is partial.
         drop_failed_upload(txn.state(), saves);
         // A save was requested after this job began. Ignore the error, which would look like the answer to that request.
         if self.op.ticket < saves.requests.requested {
@@ -243,7 +244,7 @@ impl<'a> Report<'a> {
         self.set_error(saves, self.op.result.as_error());
         saves.requests.names.clear();
         // The save after the end of the program has failed. Cancel a revert, which must not overwrite unsaved files.
-        if self.has_all_files {
+        if self.was_home_unused {
             saves.requests.revert_to = None;
         }
     }
@@ -258,7 +259,7 @@ impl<'a> Report<'a> {
                 ..
             }
         );
-        let is_last = self.has_all_files && save.is_exact && is_reported_as_last;
+        let is_last = self.was_home_unused && save.is_exact && is_reported_as_last;
         if is_last {
             saves.folder = Folder::Saved;
         }
@@ -390,7 +391,8 @@ impl<'a> Report<'a> {
     }
 }
 
-/// Deletes a repository whose first save has failed for lack of room. After other failures, the retry reuses its files.
+/// Detaches a repository whose first save has failed for lack of room, so that `change` has it deleted.
+/// After other failures, the retry reuses its files.
 fn drop_failed_upload(state: &State, saves: &mut Saves) {
     let Some(repository) = saves
         .history

@@ -15,7 +15,7 @@ use regent_types::{HomeId, HomeName};
 use super::{Manifest, ManifestRecords};
 use crate::homes::saves::snapshots::Label;
 use crate::homes::saves::{change, snapshots, stores};
-use crate::homes::{remove, retire};
+use crate::homes::{release_name, remove};
 use crate::record::{Folder, Home, HomeState, Mirror, OldCopy, Repository, Saves, Snapshot, StateVersion};
 use crate::state::State;
 use crate::store::tables::EventKind;
@@ -151,7 +151,7 @@ fn claim_name(txn: &mut Txn<'_>, home: &mut Home, version: &StateVersion) {
         is_from_former_cluster && state.known_version(restored, other.id).revision < version.revision
     });
     if is_other_outdated && state.awaits_stores() {
-        retire(txn, Home::clone(&other), other.state);
+        release_name(txn, Home::clone(&other), other.state);
     } else {
         home.name = HomeName::generated(home.name.as_str(), home.id);
     }
@@ -183,6 +183,7 @@ fn add_late_saves(
                 .cloned(),
         );
     } else if has_changes(txn.state(), records) {
+        // This home then gets no saves below. It only records the version, so that the manifest is not adopted twice.
         let id = txn.next_home_id();
         replace(txn, id, records, version);
     }

@@ -3,6 +3,13 @@
 //! The leader's [`review`] adds and drops mirrors. Each node derives the jobs of its store from the record, and [`report`]s their
 //! results. One job repairs everything: a mirror that is new, behind or damaged copies what it lacks from the others.
 //!
+//! When a store is lost:
+//!
+//! 1. `placement` stops choosing it once its node is removed, or has been offline until its `store_replaced_at`.
+//! 2. [`Step::Add`] lists a mirror in another store. That store copies the files and verifies their hashes, which counts as its
+//!    first check. The surviving mirror is checked, too.
+//! 3. [`Step::Forget`] drops the lost mirror if no node has its store any more. If the store returns, [`Step::Discard`] deletes it.
+//!
 //! Invariant: a mirror is deleted only if two others or a bucket are complete and checked, or if no home needs the repository.
 
 use regent_types::id::FileName;
@@ -164,7 +171,7 @@ impl StoreMap<'_> {
         })
     }
 
-    /// Returns true if all of these stores are online, have this many saves, and need no check.
+    /// Returns true if all of these stores are online and verified since their start, have this many saves, and need no check.
     pub(super) fn are_proven(&self, repository: &Repository, stores: &[&StoreId], saves: u32) -> bool {
         stores.iter().all(|store| {
             let mirror = repository.mirrors.get(*store);
