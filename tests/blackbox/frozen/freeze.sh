@@ -96,6 +96,7 @@ write POST templates '{"metadata": {"name": "plain"},
 write POST templates '{"metadata": {"name": "full", "labels": {"a": "b"}}, "spec": {"displayName": "Full",
     "icon": "data:image/gif;base64,R0lGODlhAQABAAAAACw=", "command": ["sh", "-c"], "args": ["exec sleep 600"],
     "env": [{"name": "A", "value": "b"}], "defaultResources": {"cpu": "10m", "memory": "64Mi"}, "allowExec": false,
+    "allowArgs": true, "allowEnv": true,
     "allowedUsers": ["alice"], "allowedGroups": ["staff"], "persistentHome": true, "idleTimeout": "2h",
     "restart": "on-failure", "maxRestarts": 3, "onHostLost": "replace", "exclusive": true, "hibernate": "restart"}}'
 write POST templates '{"metadata": {"name": "image"}, "spec": {"baseImage": "example.org/image:1", "network": "none",
