@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use regent_runtime::disk::{DiskTarget, DiskUsage};
-use regent_runtime::{Runtime, RuntimeError, StartSpec, run_blocking};
+use regent_runtime::{Exit, Runtime, RuntimeError, StartSpec, run_blocking};
 use regent_types::frame::{DiskReport, HomeSize};
 use regent_types::{Memory, SessionName};
 use tokio::sync::{Semaphore, mpsc};
@@ -31,7 +31,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const MAX_MEASUREMENTS: usize = 4;
 /// Timeout of a measurement. Enough for some million files.
 const MEASURE_TIMEOUT: Duration = Duration::from_mins(2);
-/// Time for which a start waits for the size of its home.
+/// Time for which a start or an exit waits for the size of its home.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for which a user waits for a measurement, which takes seconds in a busy pod. The last one is shown after that.
 const USER_TIMEOUT: Duration = Duration::from_secs(6);
@@ -151,6 +151,29 @@ impl Disk {
             let _ = events
                 .send(DiskEvent::HomeSize(HomeSize { home_id, bytes }))
                 .await;
+        }
+    }
+
+    /// Returns [`Exit::OutOfDisk`] in place of the exit code of a program that has filled the disk.
+    ///
+    /// On a fast disk, such a program fails before it is halted. It would then restart, and the status would not name it.
+    pub(crate) async fn cause_of_failure(&self, session: &SessionName, exit: Exit) -> Exit {
+        let spaces = self.runtime.disk_space().await;
+        self.policy.lock().record_space(spaces);
+        let is_short = self.policy.lock().problem().is_some();
+        if !is_short || !matches!(exit, Exit::Code(_)) {
+            return exit;
+        }
+        let Some((target, _)) = self.policy.lock().find(session) else {
+            return exit;
+        };
+        let usage = measure(&*self.runtime, &target, START_TIMEOUT).await;
+        let mut policy = self.policy.lock();
+        policy.record_usage(&target, usage);
+        if policy.has_filled_disk(session) {
+            Exit::OutOfDisk
+        } else {
+            exit
         }
     }
 

@@ -134,6 +134,32 @@ async fn session_that_fills_the_disk_is_halted() {
     assert_eq!(pair.runs(|_| true).await.generation, before.generation);
 }
 
+/// Regression: a program that failed before it was halted restarted for ever, and the status did not name it.
+#[tokio::test]
+#[ignore = "needs root and the sandbox"]
+async fn program_that_fails_on_the_disk_it_filled_is_named() {
+    let fleet = Fleet::start(2, Nodes::One).await;
+    let disk = FreezableDisk::mount(&fleet.folder_of("crash-first"));
+    let pair = fleet.pair_with_prefix("crash", &[], disk.prefix()).await;
+    let script = "cd; until [ -e go ]; do sleep 0.1; done; exec cat /dev/zero > big";
+    let template = json!({ "metadata": { "name": "fills" }, "spec": { "command": ["sh", "-c", script] } });
+    fleet.dev.api(0).post("templates", template).await.ok(201);
+    let request = json!({ "name": "loop", "template": "fills", "restart": "always", "whenFull": "queue",
+        "placement": { "labels": { "case": "crash" } } });
+    let request = serde_json::from_value(request).unwrap();
+    let name = fleet.client.create_session(&request).await.unwrap().name;
+    session_state(&fleet.client, &name, SessionState::Running).await;
+    fleet
+        .dev
+        .cli(&["session", "exec", "loop", "--", "sh", "-c", "touch ~/go"]);
+
+    let failed = session_state(&fleet.client, &name, SessionState::Failed).await;
+    assert_eq!((failed.generation, failed.exit.unwrap().out_of_disk), (1, true));
+    has_problem(&pair, "its disk has room for less").await;
+    let status = crate::homes::run(&fleet.dev, "cluster status");
+    assert!(status.contains("too much disk space: loop of admin"), "{status}");
+}
+
 /// Takes all blocks, also those that are reserved for root.
 fn fill(disk: &FreezableDisk, file: &std::path::Path) {
     let script = r#"cat /dev/zero > "$0"; for n in $(seq 2000); do echo > "$0-$n" || break; done"#;

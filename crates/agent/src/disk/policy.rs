@@ -53,7 +53,9 @@ pub(super) struct EndedHome {
 /// One measurement of each running session.
 #[derive(Debug)]
 struct Scan {
-    spaces_at_start: Vec<DiskSpace>,
+    /// Most free space since its start. Drops count from there, so that a deletion does not hide the next writes.
+    most_free: Vec<DiskSpace>,
+    has_disk_changed: bool,
     began_in_shortage: bool,
     pause_until: Instant,
 }
@@ -140,6 +142,13 @@ impl DiskPolicy {
 
     /// Records the free space.
     pub(super) fn record_space(&mut self, spaces: Vec<DiskSpace>) {
+        if let Some(scan) = &mut self.last_scan {
+            scan.has_disk_changed |= spaces != self.spaces;
+            for (most, current) in scan.most_free.iter_mut().zip(&spaces) {
+                most.free.bytes = most.free.bytes.max(current.free.bytes);
+                most.free.files = most.free.files.max(current.free.files);
+            }
+        }
         self.spaces = spaces;
         self.shortage = self.find_shortage();
         // The disk has room, so the growth up to the last measurements has done no harm.
@@ -194,7 +203,8 @@ impl DiskPolicy {
             return None;
         }
         self.last_scan = Some(Scan {
-            spaces_at_start: self.spaces.clone(),
+            most_free: self.spaces.clone(),
+            has_disk_changed: false,
             began_in_shortage: self.shortage.is_some(),
             pause_until: now,
         });
@@ -206,10 +216,10 @@ impl DiskPolicy {
             return true;
         };
         let is_shortage_new = self.shortage.is_some() && !last.began_in_shortage;
-        if is_shortage_new || self.has_free_space_dropped(&last.spaces_at_start) {
+        if is_shortage_new || self.has_free_space_dropped(&last.most_free) {
             return true;
         }
-        let is_disk_idle = !self.spaces.is_empty() && self.spaces == last.spaces_at_start;
+        let is_disk_idle = !self.spaces.is_empty() && !last.has_disk_changed;
         let lacks_size = |watched: &WatchedSession| watched.is_running() && watched.usage.is_none();
         now >= last.pause_until && (!is_disk_idle || self.sessions.values().any(lacks_size))
     }
@@ -267,6 +277,15 @@ impl DiskPolicy {
         }
     }
 
+    /// Returns true if there is a shortage, and the session has grown enough to be halted for it.
+    pub(super) fn has_filled_disk(&self, session: &SessionName) -> bool {
+        let (Some(shortage), Some(watched)) = (self.shortage, self.sessions.get(session)) else {
+            return false;
+        };
+        watched.halt_for_growth.is_some()
+            || watched.growth(shortage.resource) > significant_part(shortage.reserve)
+    }
+
     /// Returns the sessions to halt. They are repeated until they are removed, because a halt can fail.
     pub(super) fn halts(&self) -> Vec<Report> {
         let mut halts = Vec::new();
@@ -286,10 +305,10 @@ impl DiskPolicy {
         halts
     }
 
-    /// Returns true if the agent can take this many bytes for itself, and stay far from a shortage.
+    /// Returns true if the agent can take this many bytes for itself, and leave as many above the reserve.
     pub(super) fn has_room_for(&self, bytes: u64) -> bool {
         let is_enough = |space: &DiskSpace| {
-            space.free.bytes / 2 >= space.reserve(self.reserve).bytes.saturating_add(bytes)
+            space.free.bytes >= space.reserve(self.reserve).bytes.saturating_add(2 * bytes)
         };
         self.shortage.is_none() && !self.spaces.is_empty() && self.spaces.iter().all(is_enough)
     }

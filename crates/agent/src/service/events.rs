@@ -171,6 +171,7 @@ impl AgentService {
         let result_sender = self.result_sender.clone();
         self.spawn(async move {
             let output = executor.logs().last_output(&session, start_id).await;
+            let exit = executor.disk.cause_of_failure(&session, exit).await;
             let result = TaskResult::Exited(session, start_id, exit, output);
             // Fails only while the agent is exiting.
             let _ = result_sender.send(result).await;

@@ -222,7 +222,7 @@ pub(crate) struct AgentConfig {
     pub(crate) allow_network: Vec<Cidr>,
     /// Maximum number of open connections of a sandbox or container with `network: public` [default: 2048].
     ///
-    /// A session can open a 32nd of this number per second. Existing sessions get a change when they restart.
+    /// From 1 to 65535. A session can open a 32nd of this number per second. Existing sessions get a change when they restart.
     #[arg(long, value_name = "N", help_heading = "Network of sessions")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) connection_limit: Option<NonZeroU16>,

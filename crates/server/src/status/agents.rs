@@ -89,9 +89,7 @@ fn without_leader(agent: &Agent) -> Option<Finding> {
 fn unhealthy(state: &State, agent: &Agent) -> Option<Finding> {
     let problem = agent.problem()?;
     let mut message = format!("agent {} gets no new sessions: {problem}", agent.id);
-    if agent.is_broken() {
-        return Some(Finding::new(ProblemCode::AgentUnhealthy, &agent.id, message));
-    }
+    // A disk that is completely full makes the agent unhealthy, so both problems name these sessions.
     let halted = state.sessions_of_agent(&agent.id).filter(|session| {
         session.state.is_final() && !session.is_deleted && session.history().exit == Some(Exit::OutOfDisk)
     });
@@ -105,7 +103,12 @@ fn unhealthy(state: &State, agent: &Agent) -> Option<Finding> {
             names.join(", ")
         );
     }
-    Some(Finding::new(ProblemCode::AgentDiskLow, &agent.id, message))
+    let code = if agent.is_broken() {
+        ProblemCode::AgentUnhealthy
+    } else {
+        ProblemCode::AgentDiskLow
+    };
+    Some(Finding::new(code, &agent.id, message))
 }
 
 fn expiring_token(state: &State, agent: &Agent, now: u64) -> Option<Finding> {

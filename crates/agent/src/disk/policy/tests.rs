@@ -167,3 +167,18 @@ fn session_that_takes_all_inodes_is_halted() {
     machine.used.get_mut("files").unwrap().files = 9_900;
     assert_eq!(machine.run(60), ["files"]);
 }
+
+/// Regression: a deletion hid the growth of a session, which was halted later for the files of another program.
+#[test]
+fn growth_after_a_deletion_is_not_blamed_later() {
+    let mut machine = Machine::new();
+    machine.write("other", 60);
+    machine.start("idle", 0, None);
+    machine.run(1);
+    machine.write("other", 0);
+    machine.run(1);
+    machine.write("idle", 30);
+    machine.run(2);
+    machine.write("other", 960);
+    assert!(machine.run(60).is_empty());
+}
