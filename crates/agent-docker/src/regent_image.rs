@@ -108,7 +108,12 @@ impl Backend {
         if !exists(&self.docker, name).await? {
             let timeout = self.options.pull_timeout + CALL_TIMEOUT;
             let docker = self.docker.clone().with_timeout(timeout);
-            import(&docker, name, program).await?;
+            // With the containerd image store, the import fails if another replica or agent imports the same image meanwhile.
+            if let Err(error) = import(&docker, name, program).await
+                && !exists(&self.docker, name).await?
+            {
+                return Err(error);
+            }
         }
         Ok(name.clone())
     }

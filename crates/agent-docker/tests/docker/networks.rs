@@ -86,6 +86,8 @@ async fn users_stay_apart_while_the_firewall_of_the_engine_is_open() {
     engine.docker(&["network", "create", "site"]);
     let of_site = engine.docker(&["run", "-d", "--network", "site", "regent-test:1", "sleep", "1000"]);
     iptables("-I FORWARD -j ACCEPT");
+    // Docker 28 also drops packets here.
+    iptables("-t raw -I PREROUTING -j ACCEPT");
 
     let reaches = |container: &str, host: &str, port| {
         let connect = ["exec", container, "nc", "-w", "2", host, port, "-e", "true"];

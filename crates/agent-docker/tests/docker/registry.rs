@@ -31,7 +31,7 @@ pub(crate) struct RegistryState {
     pub(crate) failures: AtomicUsize,
     /// Whether manifest requests get no response.
     pub(crate) silent: AtomicBool,
-    /// Whether the layer arrives in small parts, at 100 KiB per second.
+    /// Whether the layer arrives in small parts, at 400 KiB per second. The containerd image store reports only whole MiB.
     pub(crate) slow: AtomicBool,
     /// Number of manifest requests received.
     pub(crate) manifests: AtomicUsize,
@@ -155,7 +155,7 @@ async fn get_blob(State(state): State<Arc<RegistryState>>, Path(name): Path<Stri
         name if name == digest(&state.layer) => {
             let parts: Vec<_> = state
                 .layer
-                .chunks(1024)
+                .chunks(4096)
                 .map(|part| (part.to_vec(), state.clone()))
                 .collect();
             let paced = stream::iter(parts).then(async |(part, state)| {
@@ -193,6 +193,8 @@ fn layer() -> Vec<u8> {
     for name in ["bin/sh", "bin/sleep"] {
         put(name, &busybox);
     }
+    // Lets a slow pull take 40 seconds.
+    put("padding", &vec![0; 12 << 20]);
     // Makes the image unique, so that the engine does not have it from an earlier test.
     put("marker", format!("{:?}", std::time::SystemTime::now()).as_bytes());
     tar.into_inner().unwrap()
