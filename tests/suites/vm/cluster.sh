@@ -88,4 +88,10 @@ state_of() { query .state session get "$1"; }
 life_of() { inside "$1" 'cat life' | xargs; }
 
 # Prints "open" or "closed" for a connection from a session to port 8080 of an address.
-connection() { inside "$1" "if nc -w 5 $2 8080 -e true 2> /dev/null; then echo open; else echo closed; fi"; }
+connection() {
+  # On an emulated processor, `exec` can time out while the agent starts containers. An answer is never repeated.
+  for _ in 1 2 3; do
+    inside "$1" "if nc -w 5 $2 8080 -e true 2> /dev/null; then echo open; else echo closed; fi" && return
+  done
+  return 1
+}
