@@ -8,7 +8,8 @@
 //! Free space costs one system call, but the size of a session needs a walk through all its folders. So sessions are measured
 //! in *scans*, with a long pause in between. A large drop of the free space ends the pause, and an idle disk is not scanned.
 //!
-//! Invariant: a session that has grown by less than a tenth of the reserve is never halted for a full disk.
+//! Invariant: no session is halted for a full disk if it has grown by less than a tenth of the reserve, or if other programs
+//! than sessions have taken most of the space.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -77,6 +78,10 @@ struct WatchedSession {
     usage: Option<DiskUsage>,
     /// Size from which its growth counts. `None` until an existing home was measured.
     baseline: Option<Amount>,
+    /// Free space when `usage` was measured.
+    free_at_usage: Amount,
+    /// Free space when `baseline` was measured.
+    free_at_baseline: Amount,
     has_measurement_failed: bool,
     /// Its growth, once it was chosen to be halted for the current shortage.
     halt_for_growth: Option<u64>,
@@ -104,6 +109,8 @@ impl DiskPolicy {
             running: None,
             usage: None,
             baseline: initial_size,
+            free_at_usage: self.least_free(),
+            free_at_baseline: self.least_free(),
             has_measurement_failed: false,
             halt_for_growth: None,
         };
@@ -178,10 +185,26 @@ impl DiskPolicy {
         None
     }
 
+    /// Returns the free space of the fullest file system.
+    fn least_free(&self) -> Amount {
+        let least = |resource: Resource| {
+            let limited = self.spaces.iter().filter(|space| resource.of(space.size) > 0);
+            limited
+                .map(|space| resource.of(space.free))
+                .min()
+                .unwrap_or_default()
+        };
+        Amount {
+            bytes: least(Resource::Bytes),
+            files: least(Resource::Files),
+        }
+    }
+
     fn reset_baselines(&mut self) {
         for watched in self.sessions.values_mut() {
             if let Some(usage) = watched.usage {
                 watched.baseline = Some(usage.total);
+                watched.free_at_baseline = watched.free_at_usage;
             }
         }
     }
@@ -238,13 +261,14 @@ impl DiskPolicy {
 
     /// Records the size of a session, or the error of its measurement.
     pub(super) fn record_usage(&mut self, target: &DiskTarget, usage: Result<DiskUsage, String>) {
+        let free = self.least_free();
         // The session may have ended or restarted during the measurement.
         let watched = self.sessions.get_mut(&target.session);
         let Some(watched) = watched.filter(|watched| watched.target == *target) else {
             return;
         };
         match usage {
-            Ok(usage) => watched.set_usage(usage),
+            Ok(usage) => watched.set_usage(usage, free),
             Err(error) => {
                 if watched.limit.is_some() && !watched.has_measurement_failed {
                     tracing::warn!(session = %target.session, error, "failed to measure disk space; its limit has no effect until that works");
@@ -267,14 +291,31 @@ impl DiskPolicy {
         let Some(Shortage { resource, reserve }) = self.shortage else {
             return;
         };
-        let running = self.sessions.values_mut().filter(|watched| watched.is_running());
-        if let Some(most_grown) = running.max_by_key(|watched| watched.growth(resource))
-            && most_grown.growth(resource) > significant_part(reserve)
-        {
-            most_grown.halt_for_growth = Some(most_grown.growth(resource));
+        let running = self.sessions.values().filter(|watched| watched.is_running());
+        let Some(most_grown) = running.max_by_key(|watched| watched.growth(resource)) else {
+            return;
+        };
+        let growth = most_grown.growth(resource);
+        if self.have_others_taken_most(most_grown, resource) {
+            // Growth so far is not the cause. From now on, it takes from the reserve.
+            self.reset_baselines();
+        } else if growth > significant_part(reserve) {
+            let session = most_grown.target.session.clone();
+            self.sessions
+                .entry(session)
+                .and_modify(|watched| watched.halt_for_growth = Some(growth));
             // A halt frees no space, so the shortage goes on. Another session is halted only if it keeps growing.
             self.reset_baselines();
         }
+    }
+
+    /// Returns true if all sessions together explain less than half of the space that the disk lost while this session grew.
+    fn have_others_taken_most(&self, watched: &WatchedSession, resource: Resource) -> bool {
+        let lost = resource
+            .of(watched.free_at_baseline)
+            .saturating_sub(resource.of(watched.free_at_usage));
+        let growths = self.sessions.values().map(|watched| watched.growth(resource));
+        growths.fold(0, u64::saturating_add) < lost / 2
     }
 
     /// Returns true if there is a shortage, and the session has grown enough to be halted for it.
@@ -282,8 +323,11 @@ impl DiskPolicy {
         let (Some(shortage), Some(watched)) = (self.shortage, self.sessions.get(session)) else {
             return false;
         };
-        watched.halt_for_growth.is_some()
-            || watched.growth(shortage.resource) > significant_part(shortage.reserve)
+        if watched.halt_for_growth.is_some() {
+            return true;
+        }
+        watched.growth(shortage.resource) > significant_part(shortage.reserve)
+            && !self.have_others_taken_most(watched, shortage.resource)
     }
 
     /// Returns the sessions to halt. They are repeated until they are removed, because a halt can fail.
@@ -340,10 +384,14 @@ impl WatchedSession {
         self.running.as_ref().is_some_and(|token| !token.is_cancelled())
     }
 
-    fn set_usage(&mut self, usage: DiskUsage) {
+    fn set_usage(&mut self, usage: DiskUsage, free: Amount) {
         self.has_measurement_failed = false;
         self.usage = Some(usage);
-        self.baseline.get_or_insert(usage.total);
+        self.free_at_usage = free;
+        if self.baseline.is_none() {
+            self.baseline = Some(usage.total);
+            self.free_at_baseline = free;
+        }
         // The tolerated size only shrinks: a home above its limit must not take back the space that its owner has freed.
         if let Some(limit) = &mut self.limit {
             limit.tolerated = Some(match limit.tolerated {

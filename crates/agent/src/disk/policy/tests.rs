@@ -19,10 +19,9 @@ struct Machine {
 
 impl Machine {
     fn new() -> Self {
-        let (policy, now) = (DiskPolicy::default(), Instant::now());
         let mut machine = Self {
-            policy,
-            now,
+            policy: DiskPolicy::default(),
+            now: Instant::now(),
             used: BTreeMap::new(),
             measurements: 0,
         };
@@ -37,13 +36,11 @@ impl Machine {
             bytes: limit * MIB,
             tolerated: Some(size * MIB),
         });
-        let (name, notes) = (
-            name.parse().unwrap(),
-            StartNotes {
-                disk,
-                ..StartNotes::default()
-            },
-        );
+        let name = name.parse().unwrap();
+        let notes = StartNotes {
+            disk,
+            ..StartNotes::default()
+        };
         let initial_size = (size == 0).then(Amount::default);
         self.policy.add(&name, StartId::new(1, 1), &notes, initial_size);
         self.policy.set_running(&name, CancellationToken::new());
@@ -181,4 +178,18 @@ fn growth_after_a_deletion_is_not_blamed_later() {
     machine.run(2);
     machine.write("other", 960);
     assert!(machine.run(60).is_empty());
+}
+
+/// Regression: a session was halted because it had written just before another program filled the disk.
+#[test]
+fn growth_just_before_others_fill_the_disk_is_not_blamed() {
+    let mut machine = Machine::new();
+    machine.start("a", 0, None);
+    machine.run(3);
+    machine.write("a", 30);
+    machine.write("other", 930);
+    assert!(machine.run(60).is_empty());
+    assert!(!machine.policy.has_filled_disk(&"a".parse().unwrap()));
+    machine.write("a", 40);
+    assert_eq!(machine.run(3), ["a"], "it takes from the reserve");
 }
