@@ -52,6 +52,7 @@ mod session_relay;
 mod session_status;
 mod session_stdio;
 mod sessions;
+mod set_up;
 mod streamspace_agent;
 mod streamspace_compatibility;
 #[path = "../suites/tests.rs"]

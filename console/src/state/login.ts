@@ -1,6 +1,6 @@
 // The API token and its user. All tabs share it through `localStorage`, which browsers never copy to another origin.
 import { computed, signal } from '@preact/signals';
-import { ApiProblem, read, refusal, send, token } from '../api/client';
+import { ApiProblem, parse, read, refusal, send, token } from '../api/client';
 import type { User } from '../api/types';
 import { place } from '../router';
 import { ask, attempt } from '../ui/dialog';
@@ -21,15 +21,26 @@ export async function resume(): Promise<void> {
   refusal.handle = () => leave('Your login has ended. Log in again.');
   addEventListener('storage', (event) => event.key === TOKEN && void useStored());
   // On the way to a session, the fragment belongs to that session.
-  const given = place.value.path[0] === 'open' ? null : new URLSearchParams(location.hash.slice(1)).get('token');
+  const fragment = new URLSearchParams(place.value.path[0] === 'open' ? '' : location.hash.slice(1));
+  const given = fragment.get('link') ?? fragment.get('token');
   // The token must not stay in the address and the history.
   if (given) history.replaceState(null, '', location.pathname + location.search);
   await useStored();
   if (!given || given === token.value) return;
-  if (!localStorage.getItem(TOKEN)) return useToken(given).catch(report);
+  const follow = () => (fragment.has('link') ? redeemLink(given) : useToken(given));
+  if (!localStorage.getItem(TOKEN)) return follow().catch(report);
   // Any page can send its visitor to such a link.
   const text = 'This link contains the token of another login. Continue only if you know where the link came from.';
-  void ask('Replace your login?', text, 'Replace login').then((yes) => yes && attempt(() => useToken(given)));
+  void ask('Replace your login?', text, 'Replace login').then((yes) => yes && attempt(follow));
+}
+
+/** Exchanges the token of `regent cluster console-link`, which works once, for a login. */
+async function redeemLink(secret: string): Promise<void> {
+  // Not through `send`, which would end the current login if the link is used up.
+  const response = await fetch('/api/v1/auth/link', { method: 'POST', headers: { authorization: `Bearer ${secret}` } });
+  const answer = await parse<{ token: string; user: User; detail: string }>(response);
+  if (!response.ok) throw new Error(`Cannot log in: ${answer.detail}.`);
+  enter(answer.token, answer.user, true);
 }
 
 async function useStored(): Promise<void> {

@@ -1,10 +1,12 @@
 //! Keeps the addresses of the members in the agent's client, and in `DATA/members.json` for its next start.
+//!
+//! Also keeps its CA file current. After a rotation, each node closes its connections, so the agent gets another announcement.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_client::Client;
 use regent_client::backoff::FullJitter;
+use regent_client::{Client, Error};
 use regent_linux::files;
 use regent_runtime::run_blocking;
 use regent_types::ClusterId;
@@ -62,7 +64,8 @@ async fn learn(
         };
         let before = client.learned_members();
         let is_complete = client.learn_members(&cluster, &urls, ANSWER_TIMEOUT).await;
-        delay = if is_complete {
+        let has_checked_ca = follow_ca_rotation(&client).await;
+        delay = if is_complete && has_checked_ca {
             Duration::MAX
         } else {
             backoff.next_delay()
@@ -81,4 +84,23 @@ async fn learn(
             }
         }
     }
+}
+
+/// Returns false if no node has answered.
+async fn follow_ca_rotation(client: &Client) -> bool {
+    match client.follow_ca_rotation().await {
+        Ok(false) => {}
+        Ok(true) => tracing::info!("wrote the new CA of the cluster into the CA file"),
+        Err(Error::Configuration(error)) => {
+            tracing::error!(
+                error,
+                "the CA file has a former CA; replace it by the output of `regent cluster ca`"
+            );
+        }
+        Err(error) => {
+            tracing::debug!(%error, "failed to fetch the CA of the cluster; retrying");
+            return false;
+        }
+    }
+    true
 }

@@ -11,7 +11,7 @@ use crate::agent::config::AgentConfig;
 use crate::global_options::{GlobalOptions, hide_ignored};
 use crate::output::Format;
 use crate::server::config::ServerConfig;
-use crate::{certificates, commands, debug, dev, internal, manual};
+use crate::{certificates, commands, debug, dev, internal, machine, manual};
 
 const HELP: &str = "\
 Environment variables:
@@ -19,6 +19,7 @@ Environment variables:
 
 Examples:
   regent dev                          Start a cluster on this machine to try Regent
+  sudo regent init                    Create a cluster that further machines can join
   regent session create demo --wait   Start a session from the template `demo`
   regent cluster status               Show members and problems of the cluster";
 
@@ -77,6 +78,12 @@ pub(crate) fn command() -> clap::Command {
 pub(crate) enum Command {
     /// Run a complete cluster on this machine, for development.
     Dev(dev::DevArgs),
+    /// Create a cluster, with this machine as its first one.
+    Init(machine::init::InitArgs),
+    /// Add this machine to a cluster.
+    Join(machine::join::JoinArgs),
+    /// Move everything off this machine, and remove it from its cluster.
+    Leave(machine::leave::LeaveArgs),
     /// Run a cluster node.
     Server(Box<ServerConfig>),
     /// Run an agent, or manage the agents of the cluster.

@@ -5,19 +5,19 @@
 //!
 //! Invariant: an existing CA, cluster secret or admin token is never replaced. Certificates are replaced, to renew them.
 
-mod authority;
+pub(crate) mod authority;
 
 use std::path::{Path, PathBuf};
 
+use regent_tls::CA_DAYS;
 use regent_types::NodeId;
+use regent_types::keys::CertificateWithKey;
 use serde::Serialize;
 
 use crate::usage_error::UsageError;
 use crate::{output, secrets};
-use authority::{Authority, IssuedCert};
+use authority::Authority;
 
-/// Lifetime of a CA in days. Replacing a CA requires new certificates everywhere, so it is long.
-const CA_DAYS: u32 = 3650;
 /// Lifetime of a certificate in days.
 const CERT_DAYS: u32 = 365;
 /// Maximum lifetime in days: 100 years.
@@ -159,7 +159,7 @@ pub(crate) fn issue(command: Command, format: output::Format) -> anyhow::Result<
             if args.name.trim().is_empty() {
                 return Err(UsageError("--name must not be empty".to_owned()).into());
             }
-            let issued = authority.issue_client(&args.name, args.days)?;
+            let issued = authority.issuer.issue_client(&args.name, args.days)?;
             let description = format!("certificate of client {}", args.name);
             write(&authority, &issued, &args.out, "client", description)?
         }
@@ -238,7 +238,7 @@ fn write_ca(folder: &Path, days: u32) -> anyhow::Result<Vec<WrittenFile>> {
     secrets::create_folder(folder)?;
     let (cert, key) = Authority::create(folder, days)?;
     Ok(vec![
-        WrittenFile::new(key, "private key of the CA; keep it off the nodes"),
+        WrittenFile::new(key, "private key of the CA, for `regent cert` or --tls-ca-key"),
         WrittenFile::new(cert, "CA certificate for all nodes, agents and clients"),
     ])
 }
@@ -253,7 +253,7 @@ fn issue_node(
     if node.0 == 0 {
         return Err(UsageError("0 is not a node ID: use a number from 1".to_owned()).into());
     }
-    let issued = authority.issue_node(node, hosts, days)?;
+    let issued = authority.issuer.issue_node(node, hosts, days)?;
     write(
         authority,
         &issued,
@@ -267,7 +267,7 @@ fn issue_node(
 /// changes.
 fn write(
     authority: &Authority,
-    issued: &IssuedCert,
+    issued: &CertificateWithKey,
     out: &Path,
     stem: &str,
     description: String,
@@ -278,7 +278,7 @@ fn write(
     let ca = out.join("ca.pem");
     secrets::write_all(&[
         (&key, &issued.key, secrets::PRIVATE),
-        (&cert, &issued.cert, secrets::PUBLIC),
+        (&cert, &issued.certificate, secrets::PUBLIC),
         (&ca, authority.pem(), secrets::PUBLIC),
     ])?;
     Ok(vec![

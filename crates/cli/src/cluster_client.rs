@@ -5,15 +5,18 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use regent_client::Client;
+use regent_server::key_files::{self, RootLogin};
 use regent_types::Time;
 
-use crate::contexts::{Context, Contexts};
+use crate::contexts::{Context, Contexts, Login};
 use crate::global_options::{GlobalOptions, parse_urls, trust};
-use crate::settings::from_environment;
+use crate::settings::{from_environment, read_unchecked};
 use crate::usage_error::UsageError;
 use crate::{output, secrets};
 
 const DEFAULT_URL: &str = "http://127.0.0.1:8000";
+/// Data directory of the node that the shipped unit runs.
+pub(crate) const SYSTEM_DATA: &str = "/var/lib/regent";
 /// Interval at which commands update the members of a stored login.
 pub(crate) const MEMBERS_INTERVAL: Duration = Duration::from_hours(1);
 /// Longest delay of a command by each step of that.
@@ -25,7 +28,40 @@ pub(crate) fn connect(global: &GlobalOptions) -> anyhow::Result<Client> {
     client(&context, api_token().or_else(|| stored_token(&context)))
 }
 
-/// Updates the members in the stored context, unless that was done within `interval`. The command does not depend on it.
+/// Returns a client with the login that a node keeps in its data directory.
+pub(crate) fn connect_as_root(data: &Path) -> anyhow::Result<Client> {
+    let context = root_context(data).context("the node has not served yet")?;
+    client(&context, stored_token(&context))
+}
+
+/// Returns `None` if the directory has no login, or if this user may not read it.
+fn root_context(data: &Path) -> Option<Context> {
+    let RootLogin { urls, token } = RootLogin::read(data).ok()??;
+    let login = Login {
+        user: "root".parse().ok()?,
+        token,
+        expires_at: Time(0),
+    };
+    Some(Context {
+        urls,
+        ca_file: Some(data.join(key_files::CA)),
+        login: Some(login),
+        ..Context::default()
+    })
+}
+
+/// Returns the data directory that a node on this machine would use.
+fn local_data(global: &GlobalOptions) -> PathBuf {
+    let settings = global
+        .config
+        .as_deref()
+        .and_then(|file| read_unchecked(file).ok())
+        .unwrap_or_default();
+    let configured = from_environment("REGENT_DATA").or_else(|| settings["data"].as_str().map(str::to_owned));
+    configured.as_deref().unwrap_or(SYSTEM_DATA).into()
+}
+
+/// Updates the members and the CA of the stored context, unless that was done within `interval`. The command does not depend on it.
 pub(crate) async fn refresh_members(global: &GlobalOptions, interval: Duration) -> anyhow::Result<()> {
     let Some(context) = selected(&mut Contexts::load()?, global)?.cloned() else {
         return Ok(());
@@ -42,6 +78,7 @@ pub(crate) async fn refresh_members(global: &GlobalOptions, interval: Duration) 
     let id = cluster.cluster_id.context("the cluster is not formed yet")?;
     let urls: Vec<_> = cluster.members.into_iter().map(|member| member.http).collect();
     client.learn_members(&id, &urls, MEMBERS_TIMEOUT).await;
+    follow_ca_rotation(&client).await;
     Contexts::update(|stored| {
         if let Some(current) = selected(stored, global)?.filter(|current| current.urls == context.urls) {
             current.members = client.learned_members();
@@ -49,6 +86,20 @@ pub(crate) async fn refresh_members(global: &GlobalOptions, interval: Duration) 
         }
         Ok(())
     })
+}
+
+/// Updates the CA file of a client after a rotation, and says so.
+pub(crate) async fn follow_ca_rotation(client: &Client) {
+    match client.follow_ca_rotation().await {
+        Ok(true) => output::note("the cluster has a new CA; wrote it into your CA file"),
+        Err(regent_client::Error::Configuration(error)) => {
+            output::note(&format!(
+                "warning: {error}; replace your CA file by the output of `regent cluster ca`"
+            ));
+        }
+        // The next update tries again.
+        Ok(false) | Err(_) => {}
+    }
 }
 
 /// Returns a client for a single node. A node that is not in the context gets no stored token.
@@ -70,7 +121,14 @@ fn resolve(global: &GlobalOptions) -> anyhow::Result<Context> {
     if global.url.is_some() && api_token().is_some() && global.context.is_none() {
         return with_options(Context::default(), global);
     }
-    let context = selected(&mut Contexts::load()?, global)?.cloned();
+    let mut context = selected(&mut Contexts::load()?, global)?.cloned();
+    // The login of a local node counts if no other is stored, or if --config names that node. It goes only to the members.
+    if global.context.is_none() && (context.is_none() || global.config.is_some()) {
+        let urls = global.urls()?.unwrap_or_default();
+        context = root_context(&local_data(global))
+            .filter(|root| root.has_all(&urls))
+            .or(context);
+    }
     with_options(context.unwrap_or_default(), global)
 }
 
@@ -160,7 +218,7 @@ pub(crate) fn with_connection_hint(error: anyhow::Error) -> anyhow::Error {
     });
     if unreachable {
         return error
-            .context("cannot reach the cluster; check that it runs, or choose another with `regent login --url URL`, --url or REGENT_URL");
+            .context("cannot reach the cluster; check that it runs, or choose another with `regent login --url URL`, --url or REGENT_URL; on the machine of a node, use sudo");
     }
     with_tls_hint(error, "--ca-file (REGENT_CA_FILE)")
 }

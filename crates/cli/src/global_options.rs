@@ -176,14 +176,34 @@ fn is_used(path: &[&str], option: &str) -> bool {
     let connects = !matches!(
         path,
         [
-            "dev" | "server" | "ca" | "cert" | "context" | "completion" | "man" | "version" | "internal",
+            "init"
+                | "join"
+                | "leave"
+                | "dev"
+                | "server"
+                | "ca"
+                | "cert"
+                | "context"
+                | "completion"
+                | "man"
+                | "version"
+                | "internal",
             ..
         ] | ["cluster", "restore" | "recover" | "read-store"]
     );
     let prints_records = !matches!(
         path,
         [
-            "dev" | "server" | "completion" | "man" | "debug" | "logout" | "internal",
+            "init"
+                | "join"
+                | "leave"
+                | "dev"
+                | "server"
+                | "completion"
+                | "man"
+                | "debug"
+                | "logout"
+                | "internal",
             ..
         ] | ["context", "use"]
             | ["agent", "run" | "delete"]

@@ -7,10 +7,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Subcommand;
+use regent_agent_process::{ProcessOptions, ProcessRuntime, SandboxOptions};
 use regent_linux::lifeline::{Lifeline, ProcessId};
 
 use crate::hold::{launcher, terminal, watchdog};
-use crate::output;
+use crate::{output, tokio_runtime};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -25,6 +26,8 @@ pub(crate) enum Command {
         /// Folder of the home.
         folder: PathBuf,
     },
+    /// Start and end a sandbox, for the checks of `regent init` and `regent join`.
+    CheckSandbox,
     /// Print the OpenAPI document, from which the types of the web console are generated.
     Openapi,
     /// Run until `regent dev` ends. All processes of `dev` watch this one.
@@ -56,6 +59,7 @@ pub(crate) fn run(command: Command) -> ExitCode {
         )),
         #[expect(clippy::disallowed_methods, reason = "the output is a binary protocol")]
         Command::Home { folder } => exit_code(regent_saves::run(&folder, stdin(), stdout())),
+        Command::CheckSandbox => exit_code(check_sandbox()),
         Command::Openapi => match output::line(regent_server::openapi_json()) {
             Ok(()) => ExitCode::SUCCESS,
             Err(_) => ExitCode::FAILURE,
@@ -72,6 +76,17 @@ pub(crate) fn run(command: Command) -> ExitCode {
         Command::Launch(args) => launcher::main(&args),
         Command::Terminal { group } => terminal::restore(group),
     }
+}
+
+fn check_sandbox() -> std::io::Result<()> {
+    let data = tempfile::tempdir()?;
+    let runtime = tokio_runtime::single_threaded().map_err(std::io::Error::other)?;
+    let _entered = runtime.enter();
+    let options =
+        ProcessOptions::new(data.path(), Some(SandboxOptions::default())).map_err(std::io::Error::other)?;
+    ProcessRuntime::open(options)
+        .map(drop)
+        .map_err(std::io::Error::other)
 }
 
 fn exit_code(result: std::io::Result<()>) -> ExitCode {

@@ -18,15 +18,17 @@ mod dev;
 mod files;
 mod global_options;
 mod hold;
-mod init;
 mod input;
 mod internal;
+mod join_token;
 mod lifeline;
 mod logging;
+mod machine;
 mod manual;
 mod memory_size;
 mod otlp_endpoint;
 mod output;
+mod process_one;
 mod recovery;
 mod secrets;
 mod server;
@@ -103,7 +105,7 @@ fn run(args: Args) -> anyhow::Result<ExitCode> {
             | Command::Lease(lease::Command::Hold(_))
             | Command::Dev(_)
     );
-    if is_long_running && let Some(code) = init::run_as_init()? {
+    if is_long_running && let Some(code) = process_one::run_as_init()? {
         return Ok(code);
     }
     match command {
@@ -129,6 +131,9 @@ fn run(args: Args) -> anyhow::Result<ExitCode> {
             return Ok(commands::exec::run(program, &global));
         }
         Command::Dev(flags) => return tokio_runtime::single_threaded()?.block_on(dev::run(flags)),
+        Command::Init(args) => tokio_runtime::single_threaded()?.block_on(machine::init::run(args))?,
+        Command::Join(args) => tokio_runtime::single_threaded()?.block_on(machine::join::run(args))?,
+        Command::Leave(args) => tokio_runtime::single_threaded()?.block_on(machine::leave::run(args))?,
         Command::Ca(ca) => certificates::create_ca(&ca, global.output)?,
         Command::Cert(command) => certificates::issue(command, global.output)?,
         Command::Completion(flags) => manual::completion(&flags, args::command())?,
@@ -191,6 +196,9 @@ async fn send_request(command: Command, global: &GlobalOptions) -> anyhow::Resul
         Command::Events(args) => commands::events::run(&client, args, format).await,
         Command::Agent(AgentCommand::Run(_))
         | Command::Dev(_)
+        | Command::Init(_)
+        | Command::Join(_)
+        | Command::Leave(_)
         | Command::Debug(_)
         | Command::Login(_)
         | Command::Logout

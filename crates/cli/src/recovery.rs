@@ -36,6 +36,8 @@ Example:
   regent cluster backup monday.backup";
 
 const RESTORE_HELP: &str = "\
+For a cluster from `regent init`, use `regent init --restore`.
+
 This command works on files and needs no running cluster. Start the new node afterwards, and add
 further nodes with `regent cluster add`.
 
@@ -237,10 +239,10 @@ fn open_stream(path: &Path) -> anyhow::Result<Option<Box<dyn Write>>> {
 }
 
 /// Reads a file with a recovery key.
-fn read_key(file: &Path) -> anyhow::Result<RecoveryKey> {
+pub(crate) fn read_key(file: &Path) -> anyhow::Result<RecoveryKey> {
     let invalid = || {
         UsageError(format!(
-            "{} contains no valid recovery key: expected the line from `regent cluster recovery-key`, AGE-SECRET-KEY-PQ-1...",
+            "{} contains no valid recovery key: expected the output of `regent cluster recovery-key`, AGE-SECRET-KEY-PQ-1...",
             file.display()
         ))
     };
@@ -265,6 +267,7 @@ pub(crate) async fn restore(args: RestoreArgs, format: Format) -> anyhow::Result
     let (founder, mut terms) = args.new.parse(args.data)?;
     terms.recovery_key = key;
     let founded = recovery::restore(&backup, &founder, &terms).await?;
+    store_keyring(&founded, &founder)?;
     print(format, &NewClusterRecord::new(&founded), || {
         print_new_cluster(&founded, &founder, &args.new)
     })
@@ -301,7 +304,11 @@ pub(crate) async fn recover(args: RecoverArgs, format: Format) -> anyhow::Result
         print_survivors(&survivors, &losses)?;
     }
     let founded = match &new_cluster {
-        Some((founder, terms)) => Some(survivors.recover(founder, terms).await?),
+        Some((founder, terms)) => {
+            let founded = survivors.recover(founder, terms).await?;
+            store_keyring(&founded, founder)?;
+            Some(founded)
+        }
         None => None,
     };
     let record = RecoveryRecord {
@@ -313,6 +320,19 @@ pub(crate) async fn recover(args: RecoverArgs, format: Format) -> anyhow::Result
     print(format, &record, || match (&new_cluster, &founded) {
         (Some((founder, _)), Some(founded)) => print_new_cluster(founded, founder, &args.new),
         _ => output::line("no cluster was created (--dry-run)"),
+    })
+}
+
+/// Gives the new node the CA of the old cluster, if that issued its own certificates.
+fn store_keyring(founded: &RestoredCluster, founder: &FirstMember) -> anyhow::Result<()> {
+    let Some(keyring) = &founded.keyring else {
+        return Ok(());
+    };
+    regent_server::key_files::write_keyring(&founder.data, keyring).with_context(|| {
+        format!(
+            "cannot complete {}; delete it and try again",
+            founder.data.display()
+        )
     })
 }
 
@@ -343,7 +363,7 @@ impl NewClusterArgs {
         };
         let admin_token = match &self.bootstrap_token_file {
             None => None,
-            Some(file) => Some(recovery::admin_token(&secrets::read(file)?).map_err(UsageError)?),
+            Some(file) => Some(recovery::hash_token(&secrets::read(file)?).map_err(UsageError)?),
         };
         let founder = FirstMember {
             node,

@@ -41,7 +41,9 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
         if !regent_tls::is_secret(&metadata) {
             return Err(failed("can be read by other users: run chmod 600 on it").into());
         }
-        if let Some(owner) = regent_tls::foreign_owner(&metadata) {
+        if let Some(owner) = regent_tls::foreign_owner(&metadata)
+            && !has_called_sudo(owner)
+        {
             return Err(failed(&format!(
                 "belongs to user {owner}, who can read and replace it: run chown on it"
             ))
@@ -55,6 +57,12 @@ pub(crate) fn read(path: &Path) -> anyhow::Result<String> {
     } else {
         Ok(secret)
     }
+}
+
+/// Returns true if this user has started this process as root, and is therefore as trusted as root.
+fn has_called_sudo(user: u32) -> bool {
+    rustix::process::geteuid().is_root()
+        && std::env::var("SUDO_UID").is_ok_and(|caller| caller == user.to_string())
 }
 
 /// Writes a file that only its owner can read. The file is replaced atomically.

@@ -2,6 +2,7 @@
 
 pub(crate) mod advertise;
 pub(crate) mod config;
+pub(crate) mod first_start;
 mod join;
 mod node_id;
 mod service_manager;
@@ -16,7 +17,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use regent_server::{
     BackupSchedule, Credentials, Limits, Options, Server, SessionDomain, SnapshotPolicy, TrustedProxies,
-    has_log,
+    has_log, key_files,
 };
 use regent_types::NodeId;
 use regent_types::duration::HumanDuration;
@@ -42,20 +43,29 @@ const BACKUP_INTERVAL: Duration = Duration::from_hours(1);
 const BACKUPS_KEPT: u32 = 24;
 
 /// Runs the node.
-pub(crate) async fn run(config: ServerConfig) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitCode> {
     let mut shutdown = ShutdownSignals::new()?;
     // Install this handler early: without it, SIGHUP would kill the process.
     let hangup = signal(SignalKind::hangup())?;
     #[cfg(feature = "testing")]
     seed_fault()?;
     let lifeline = Lifeline::parse(config.lifeline.as_deref())?;
+    config.issues_certificate = tls::issues_certificate(&config)?;
+    let join = async {
+        if config.issues_certificate {
+            join::with_keyring(&config).await.map(|()| None)
+        } else {
+            join::run(&config).await
+        }
+    };
     let joined = tokio::select! {
-        joined = join::run(&config) => joined?,
+        joined = join => joined?,
         () = shutdown.received() => return Ok(ExitCode::SUCCESS),
         () = lifeline.ended() => return Ok(ExitCode::FAILURE),
     };
     let options = options(&config, joined)?;
     let node = options.node;
+    let data = options.data.clone();
     let tls = options.tls.clone();
     if cfg!(debug_assertions) && !config.dev {
         tracing::warn!(
@@ -70,7 +80,7 @@ pub(crate) async fn run(config: ServerConfig) -> anyhow::Result<ExitCode> {
     };
     let failure = tokio::select! {
         never = reload_certificates_on_hangup(hangup, tls) => match never {},
-        never = notify_when_ready(&server) => match never {},
+        never = notify_when_ready(&server, &data) => match never {},
         // Possible before the node is ready: a node that was removed while it was down fails immediately.
         reason = server.failed() => Some(reason),
         () = shutdown.received() => None,
@@ -95,8 +105,9 @@ fn read_bootstrap_secret(file: Option<&Path>, config: &ServerConfig) -> anyhow::
 }
 
 /// Notifies the service manager once the node serves requests.
-async fn notify_when_ready(server: &Server) -> Infallible {
+async fn notify_when_ready(server: &Server, data: &Path) -> Infallible {
     server.ready().await;
+    first_start::complete(server, data).await;
     service_manager::notify_ready();
     std::future::pending().await
 }
@@ -149,16 +160,11 @@ fn options(config: &ServerConfig, joined: Option<PathBuf>) -> anyhow::Result<Opt
     secrets::check_folder(&data)?;
     let http = required(config.http, "http")?;
     let peer = required(config.peer, "peer")?;
-    let members = match joined {
-        Some(_) => config.members.clone().unwrap_or_default(),
-        None => required(config.members.clone(), "members")?,
-    };
-    let secret_path = if config.cluster_secret_file.is_none()
-        && let Some(received) = joined
-    {
-        received
+    let members = if joined.is_some() || config.issues_certificate {
+        config.members.clone().unwrap_or_default()
     } else {
-        required(config.cluster_secret_file.clone(), "cluster-secret-file")?
+        let hint = "if `regent init` or `regent join` has set this node up, its data is lost: see `regent join --help`";
+        required(config.members.clone(), "members").map_err(|error| UsageError(format!("{error}; {hint}")))?
     };
     if !members.0.is_empty() && !members.0.contains_key(&node.0) {
         return Err(UsageError(format!(
@@ -167,15 +173,7 @@ fn options(config: &ServerConfig, joined: Option<PathBuf>) -> anyhow::Result<Opt
         ))
         .into());
     }
-    let secret = secrets::read(&secret_path)?;
-    if secret.len() < MIN_SECRET_LENGTH {
-        return Err(UsageError(format!(
-            "the cluster secret in {} has {} characters: use at least {MIN_SECRET_LENGTH}",
-            secret_path.display(),
-            secret.len()
-        ))
-        .into());
-    }
+    let secret = cluster_secret(config, joined)?;
     let heartbeat = config
         .heartbeat
         .map_or(HEARTBEAT_INTERVAL, HumanDuration::duration);
@@ -187,7 +185,11 @@ fn options(config: &ServerConfig, joined: Option<PathBuf>) -> anyhow::Result<Opt
         ))
         .into());
     }
-    let tls = tls::load(config, node)?;
+    let tls = if config.issues_certificate {
+        Some(tls::issue(config, node)?)
+    } else {
+        tls::load(config, node)?
+    };
     Ok(Options {
         node,
         data,
@@ -231,6 +233,8 @@ fn options(config: &ServerConfig, joined: Option<PathBuf>) -> anyhow::Result<Opt
         trusted_proxies: trusted_proxies(config)?,
         session_domain: session_domain(config)?,
         console_url: config.console_url.clone(),
+        browser_address: config.browser_address,
+        dns_hook: config.dns_hook.clone(),
         console: regent_console::FILES,
         memory: None,
         sockets: None,
@@ -238,6 +242,26 @@ fn options(config: &ServerConfig, joined: Option<PathBuf>) -> anyhow::Result<Opt
         http_listener: None,
         peer_listener: None,
     })
+}
+
+fn cluster_secret(config: &ServerConfig, joined: Option<PathBuf>) -> anyhow::Result<String> {
+    if config.issues_certificate {
+        return Ok(key_files::NO_CLUSTER_SECRET.to_owned());
+    }
+    let secret_path = required(
+        config.cluster_secret_file.clone().or(joined),
+        "cluster-secret-file",
+    )?;
+    let secret = secrets::read(&secret_path)?;
+    if secret.len() < MIN_SECRET_LENGTH {
+        return Err(UsageError(format!(
+            "the cluster secret in {} has {} characters: use at least {MIN_SECRET_LENGTH}",
+            secret_path.display(),
+            secret.len()
+        ))
+        .into());
+    }
+    Ok(secret)
 }
 
 fn trusted_proxies(config: &ServerConfig) -> Result<TrustedProxies, UsageError> {

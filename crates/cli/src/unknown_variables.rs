@@ -86,7 +86,7 @@ mod tests {
             "REGENT_HARTBEAT",
             "REGENT_API_PORT_8000_TCP",
             "REGENT_LEASE_NAME",
-            "REGENT_NODE_1_FILES",
+            "REGENT_AGENT_FILES",
             "REGENT_HEARTBEAT",
             "PATH",
         ];

@@ -3,6 +3,7 @@
 //! Clones share one connection pool. The methods for each resource are in the file of that resource.
 
 use std::io;
+use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -44,6 +45,7 @@ pub struct Client {
     pub(crate) token: Option<HeaderValue>,
     timeout: Duration,
     pub(crate) consistency: Consistency,
+    pub(crate) ca_file: Option<Arc<Path>>,
 }
 
 /// The servers of a cluster with the connections to them. Shared by all clones of a client.
@@ -88,6 +90,28 @@ impl Client {
         token: Option<String>,
         trust: &Trust,
     ) -> Result<Self, Error> {
+        let mut client = Self::create(servers, token, || trust.client_config())?;
+        client.ca_file = trust.ca.as_deref().map(Arc::from);
+        Ok(client)
+    }
+
+    /// Creates a client with a TLS configuration of the caller.
+    ///
+    /// # Errors
+    /// As for [`Client::new`].
+    pub fn with_tls<S: AsRef<str>>(
+        servers: impl IntoIterator<Item = S>,
+        token: Option<String>,
+        tls: Arc<ClientConfig>,
+    ) -> Result<Self, Error> {
+        Self::create(servers, token, || Ok(tls))
+    }
+
+    fn create<S: AsRef<str>>(
+        servers: impl IntoIterator<Item = S>,
+        token: Option<String>,
+        tls: impl FnOnce() -> Result<Arc<ClientConfig>, regent_tls::Error>,
+    ) -> Result<Self, Error> {
         let servers: Vec<Url> = servers
             .into_iter()
             .map(|text| text.as_ref().trim().to_owned())
@@ -107,7 +131,7 @@ impl Client {
         // not.
         regent_tls::install_provider();
         let tls = if servers.iter().any(|server| server.scheme() == "https") {
-            trust.client_config()
+            tls()
         } else {
             Trust::none()
         }
@@ -133,6 +157,7 @@ impl Client {
             token: token.map(|token| bearer(&token)).transpose()?,
             timeout: CALL_TIMEOUT,
             consistency: Consistency::default(),
+            ca_file: None,
         })
     }
 

@@ -92,6 +92,7 @@ mod retries;
 mod saves;
 mod send;
 mod sessions;
+mod set_up;
 mod sse;
 mod templates;
 mod tokens;

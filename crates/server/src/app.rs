@@ -10,6 +10,7 @@ use tokio_util::sync::CancellationToken;
 use crate::agents::registry::ConnectionRegistry;
 use crate::agents::work_watch::WorkWatch;
 use crate::auth::rate_limit::RequestLimiter;
+use crate::browser_access::BrowserEndpoint;
 use crate::cluster::{ClusterError, ClusterHandle};
 use crate::history::MetricHistory;
 use crate::leader::client::LeaderClient;
@@ -34,6 +35,7 @@ pub(crate) struct AppState {
 pub(crate) struct AppParts {
     pub(crate) cluster: ClusterHandle,
     pub(crate) options: Arc<Options>,
+    pub(crate) browsers: BrowserEndpoint,
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) leader: LeaderClient,
     pub(crate) keepalives: KeepaliveBatcher,
@@ -90,6 +92,10 @@ impl AppState {
 
     pub(crate) fn cluster(&self) -> &ClusterHandle {
         &self.parts.cluster
+    }
+
+    pub(crate) fn browsers(&self) -> &BrowserEndpoint {
+        &self.parts.browsers
     }
 
     pub(crate) fn readiness(&self) -> &Readiness {

@@ -22,6 +22,8 @@ use crate::recovery::encryption;
 
 /// Maximum interval between checks of the directory. A backup is late by at most this much.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_mins(1);
+/// Delay of the backup that follows a rotation of the keys.
+const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after which an unfinished backup is a problem.
 const MAX_DURATION: Duration = Duration::from_mins(5);
 /// File extension of a complete backup.
@@ -40,6 +42,7 @@ pub(crate) async fn run(
     let check_interval = MAX_CHECK_INTERVAL.min(schedule.every);
     let mut has_checked = false;
     loop {
+        let rotated_at = cluster.node().view().state.rotated_at();
         if readiness.check().is_ok() {
             // If nodes share a directory, the followers give the leader one interval to write the backup.
             let leads = cluster.node().leadership().borrow().own.is_some();
@@ -81,9 +84,15 @@ pub(crate) async fn run(
                 }
             }
         }
+        let rotated = async {
+            while cluster.node().view().state.rotated_at() == rotated_at {
+                tokio::time::sleep(ROTATION_CHECK_INTERVAL).await;
+            }
+        };
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(check_interval) => {}
+            () = rotated => has_checked = true,
         }
     }
 }
@@ -107,9 +116,13 @@ async fn back_up_if_due(
     let newest = {
         let directory = directory.clone();
         let cluster_id = cluster_id.clone();
+        // Agents stop trusting the CA in a backup from before a rotation, so such a backup does not count.
+        let rotated_at = view.state.rotated_at().0;
         blocking(move || {
-            let backups = list(&directory, &cluster_id)?;
-            Ok(backups.last().map(|backup| backup.created_at))
+            let newest = list(&directory, &cluster_id)?
+                .into_iter()
+                .rfind(|backup| backup.revision >= rotated_at);
+            Ok(newest.map(|backup| backup.created_at))
         })
         .await?
     };
@@ -156,6 +169,7 @@ struct BackupFile {
     path: PathBuf,
     /// Unix time in milliseconds, from the file name.
     created_at: u64,
+    revision: u64,
 }
 
 /// Returns the backups of a cluster, oldest first.
@@ -168,19 +182,20 @@ fn list(directory: &Path, cluster_id: &str) -> io::Result<Vec<BackupFile>> {
     let mut backups = Vec::new();
     for entry in entries {
         let path = entry?.path();
-        let created_at = path.file_name().and_then(|name| {
+        let backup = path.file_name().and_then(|name| {
             let name = name.to_str()?.strip_suffix(BACKUP_EXTENSION)?.strip_suffix('.')?;
             let rest = name
                 .strip_prefix("regent-")?
                 .strip_prefix(cluster_id)?
                 .strip_prefix('-')?;
             let (created_at, revision) = rest.split_once('-')?;
-            revision.parse::<u64>().ok()?;
-            created_at.parse().ok()
+            Some(BackupFile {
+                path: path.clone(),
+                created_at: created_at.parse().ok()?,
+                revision: revision.parse().ok()?,
+            })
         });
-        if let Some(created_at) = created_at {
-            backups.push(BackupFile { path, created_at });
-        }
+        backups.extend(backup);
     }
     // File names have the time in a fixed width, so they sort by age.
     backups.sort_by(|a, b| a.path.cmp(&b.path));

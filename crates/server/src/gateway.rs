@@ -117,7 +117,8 @@ pub(crate) async fn connect(
         heartbeat_ms: app.options().heartbeat_ms(),
         stale_ms: app.options().stale_ms(),
         opened_at,
-        keys: ConnectionKeys::new(&app.options().secret),
+        // Read after the registration, so that a rotation either comes before this or closes the connection.
+        keys: ConnectionKeys::new(&app.options().signing_secret()),
         expects_hello: protocol.is_some_and(|protocol| protocol >= PROTOCOL),
     };
     let replica = Some(params.replica.as_str()).filter(|name| !name.is_empty());

@@ -8,6 +8,7 @@
 
 mod agents;
 mod backup;
+mod browser_access;
 mod cluster;
 mod commands;
 mod console;
@@ -21,10 +22,12 @@ mod health;
 mod history;
 mod home_jobs;
 mod homes;
+mod keys;
 mod lease_path;
 mod lease_prefixes;
 mod leases;
 mod login;
+mod machines;
 mod members;
 pub(crate) mod metrics;
 mod observe;
@@ -61,6 +64,7 @@ pub use router::openapi_json;
 fn routes() -> OpenApiRouter<AppState> {
     OpenApiRouter::with_openapi(openapi::base())
         .routes(routes!(login::login))
+        .routes(routes!(login::redeem_link))
         .routes(routes!(login::logout))
         .routes(routes!(login::me))
         .routes(routes!(sign_in::providers))
@@ -146,6 +150,16 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(cluster::give_up_store))
         .routes(routes!(history::get))
         .routes(routes!(backup::get))
+        .routes(routes!(keys::get_ca))
+        .routes(routes!(keys::rotate))
+        .routes(routes!(
+            browser_access::get,
+            browser_access::put,
+            browser_access::delete
+        ))
+        .routes(routes!(users::get_default_quota, users::set_default_quota))
+        .routes(routes!(machines::check))
+        .routes(routes!(machines::join))
         .routes(routes!(members::join))
         .routes(routes!(members::remove))
         .routes(routes!(members::promote))

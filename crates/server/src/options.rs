@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{SocketAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use regent_raft::ELECTION_TIMEOUTS;
 pub use regent_raft::{DEFAULT_ELECTION_TIMEOUT, MemoryDisk, SnapshotPolicy, Sockets, has_log};
 pub use regent_tls::{Credentials, Files, HttpClientAuth, HttpFiles};
 use regent_types::NodeId;
+use regent_types::keys::Keyring;
 use regent_types::lease::{MAX_TTL_MS, MIN_TTL_DEV_MS, MIN_TTL_MS};
 
 use crate::session_domain::SessionDomain;
@@ -80,6 +81,10 @@ pub struct Options {
     pub session_domain: Option<SessionDomain>,
     /// URL under which browsers reach the nodes, for the login of a session's visitors [default: `advertise_http`].
     pub console_url: Option<String>,
+    /// Address on which the node opens the port of the console's URL, if the cluster has a certificate for browsers.
+    pub browser_address: Option<IpAddr>,
+    /// Program that sets the DNS records for ACME.
+    pub dns_hook: Option<PathBuf>,
     /// Files of the web console: path below `/console/`, and content compressed with gzip [default: no console].
     pub console: &'static [(&'static str, &'static [u8])],
     /// Simulated network [default: TCP].
@@ -156,6 +161,8 @@ impl Options {
             trusted_proxies: TrustedProxies::default(),
             session_domain: None,
             console_url: None,
+            browser_address: None,
+            dns_hook: None,
             console: &[],
             sockets: None,
             tls: None,
@@ -229,6 +236,19 @@ impl Options {
             ));
         }
         Ok(())
+    }
+
+    /// Returns the CA that this node uses now, if it issues its own certificate.
+    pub(crate) fn keyring(&self) -> Option<Arc<Keyring>> {
+        self.tls.as_ref()?.keyring()
+    }
+
+    /// Returns the secret from which the keys for cookies and agent connections derive. A rotation changes it.
+    pub(crate) fn signing_secret(&self) -> Vec<u8> {
+        match self.keyring() {
+            Some(keyring) => keyring.ca.key.clone().into(),
+            None => self.secret.clone(),
+        }
     }
 
     /// Returns the range of allowed lease TTLs in milliseconds.

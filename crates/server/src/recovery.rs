@@ -8,7 +8,7 @@ pub use regent_raft::offline::{
     FirstMember, OfflineError, Position, RecoveryCandidate, RecoveryCandidates, RestoreOptions,
     RestoredCluster, restore,
 };
-pub use regent_raft::{BackupInfo, SnapshotError};
+pub use regent_raft::{Backup, BackupInfo, SnapshotError};
 pub use regent_state::record::RecoveryKey;
 pub use regent_state::revision_at;
 use regent_types::TokenId;
@@ -16,11 +16,11 @@ use regent_types::TokenId;
 use crate::ids;
 use crate::options::MIN_TOKEN_CHARS;
 
-/// Returns an id and the hash for a new administrator's token.
+/// Returns an id and the hash for a token that the caller has chosen.
 ///
 /// # Errors
 /// The token is too short.
-pub fn admin_token(secret: &str) -> Result<(TokenId, [u8; 32]), String> {
+pub fn hash_token(secret: &str) -> Result<(TokenId, [u8; 32]), String> {
     if secret.trim().len() < MIN_TOKEN_CHARS {
         return Err(format!(
             "the bootstrap token must have at least {MIN_TOKEN_CHARS} characters"

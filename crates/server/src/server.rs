@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use regent_raft::{ClusterSecret, Node, SecretTooShort, Sockets, StartError, Storage, Tcp, Timing, Tls};
+use regent_types::AgentId;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -17,6 +18,7 @@ use crate::agents::work_watch::WorkWatch;
 use crate::app::{AppParts, AppState};
 use crate::audit_log::AuditLog;
 use crate::auth::rate_limit::RequestLimiter;
+use crate::browser_access::BrowserEndpoint;
 use crate::cluster::ClusterHandle;
 use crate::dispatcher;
 use crate::history::{self, MetricHistory};
@@ -37,7 +39,7 @@ use crate::relay::clients::StreamClients;
 use crate::sign_in::Providers;
 use crate::stores::HomeStore;
 use crate::streams::client_checks;
-use crate::{backups, gateway, http, listener, status, timers};
+use crate::{backups, gateway, http, listener, renewal, status, timers};
 
 /// Interval at which [`Server::ready`] checks readiness, which depends on more than one event.
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -98,10 +100,12 @@ impl Server {
         regent_tls::install_provider();
         // Metrics that are created before the recorder is installed are never recorded.
         http::metrics::install();
-        let (http_port, peer_listener) = open_ports(&mut options).await?;
+        let browsers = BrowserEndpoint::default();
+        let (http_port, peer_listener) = open_ports(&mut options, &browsers).await?;
         let http_addr = options.http;
         let peer_addr = options.peer;
         set_default_addresses(&mut options);
+        browsers.set_names(None, &options);
 
         let leader_service = Arc::new(LeaderService::default());
         let registry = ConnectionRegistry::default();
@@ -140,6 +144,7 @@ impl Server {
         let app = AppState::new(AppParts {
             cluster: cluster.clone(),
             options: options.clone(),
+            browsers: browsers.clone(),
             readiness: readiness.clone(),
             leader: leader.clone(),
             keepalives: KeepaliveBatcher::spawn(leader.clone(), stop.clone()),
@@ -180,6 +185,15 @@ impl Server {
         until_stopped(status::run(app.clone()).boxed());
         if options.memory.is_none() {
             until_stopped(admin_token::serve(cluster.clone(), options.data.clone()).boxed());
+        }
+        // A simulated network has neither certificates nor browsers.
+        if options.sockets.is_none() {
+            until_stopped(renewal::run(app.clone()).boxed());
+            until_stopped(
+                browsers
+                    .follow(app.node().clone(), options.clone(), problems.clone())
+                    .boxed(),
+            );
         }
         if let Some(schedule) = options.backups.clone() {
             tasks.spawn(
@@ -237,6 +251,27 @@ impl Server {
         while self.app.readiness().prove().await.is_err() {
             tokio::time::sleep(READY_CHECK_INTERVAL).await;
         }
+    }
+
+    /// Gives the machine of `regent init` its name, and makes the token of its agent valid. Idempotent.
+    ///
+    /// # Errors
+    /// The node is not in the member table yet, or the cluster has no quorum.
+    pub async fn name_first_machine(&self, name: AgentId, agent_token: Option<&str>) -> Result<(), String> {
+        let operation = regent_state::Operation::NameFirstMachine {
+            node: self.app.id(),
+            name,
+            agent_token: agent_token.map(crate::recovery::hash_token).transpose()?,
+        };
+        let proposed = self
+            .app
+            .propose_own(operation)
+            .await
+            .map_err(|error| error.to_string())?;
+        proposed
+            .applied
+            .map(drop)
+            .map_err(|rejection| rejection.to_string())
     }
 
     /// Waits until the node has failed and returns the reason. The process should then exit with an error.
@@ -355,7 +390,10 @@ impl HttpPort {
 }
 
 /// Opens both ports and stores their addresses in the options. In a simulation, the Raft node opens the peer port itself.
-async fn open_ports(options: &mut Options) -> Result<(HttpPort, Option<TcpListener>), Error> {
+async fn open_ports(
+    options: &mut Options,
+    browsers: &BrowserEndpoint,
+) -> Result<(HttpPort, Option<TcpListener>), Error> {
     if let Some(sockets) = &options.sockets {
         let address = options.http;
         let port = sockets.bind(address).await;
@@ -372,7 +410,7 @@ async fn open_ports(options: &mut Options) -> Result<(HttpPort, Option<TcpListen
         Some(credentials) => HttpPort::Tls(listener::TlsPort::new(
             http,
             credentials.clone(),
-            options.session_domain.clone(),
+            browsers.clone(),
         )),
         None => HttpPort::Tcp(http),
     };

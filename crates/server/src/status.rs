@@ -4,6 +4,7 @@
 //! evidence. A member that sends no report, or does not apply entries, is a problem and does not count for the failure tolerance.
 
 mod agents;
+mod keys;
 mod members;
 mod own;
 pub(crate) mod saves;
@@ -42,6 +43,7 @@ pub(crate) fn check(app: &AppState, state: &State) {
     let now = app.node().cluster_now();
     let mut found = members::find(app, state);
     found.extend(tolerance::crowded_machine(app));
+    found.extend(keys::find(state));
     found.extend(saves::find(app, state));
     // A frozen cluster refuses all agents, which explains their problems and those of sessions.
     if let Some(until) = state.leases_frozen(now).map(Time) {

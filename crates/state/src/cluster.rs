@@ -1,14 +1,15 @@
 //! Operations on the cluster as a whole.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use regent_types::{ClusterId, NodeId, TokenId, UserName};
+use regent_types::{ClusterId, NodeId, Revision, TokenId, UserName};
 use serde::{Deserialize, Serialize};
 
 use crate::level::FIRST_LEVEL;
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{Cluster, ClusterFields, Quota, RecoveryKey, Restored, Role, UserFields};
+use crate::record::{Cluster, ClusterFields, Quota, RecoveryKey, Restored, Role, User, UserFields};
 use crate::state::State;
 use crate::store::tables::{AnyRecord, EventKind};
 use crate::store::txn::Txn;
@@ -16,6 +17,8 @@ use crate::templates::builtin;
 use crate::users::{self, CreateUser};
 use crate::{members, tokens};
 
+pub(crate) mod browser_access;
+pub(crate) mod keys;
 pub(crate) mod record;
 mod recovery_key;
 
@@ -51,6 +54,28 @@ impl State {
         self.cluster()?.recovery_key.as_ref()
     }
 
+    /// Returns the limits of users who have the role `user` and no limit of their own.
+    pub fn default_quota(&self) -> Quota {
+        self.cluster()
+            .map(|cluster| cluster.default_quota)
+            .unwrap_or_default()
+    }
+
+    /// Returns the quota that applies to a user.
+    pub fn quota_of(&self, user: &User) -> Quota {
+        if user.role != Role::User {
+            return user.quota;
+        }
+        let default = self.default_quota();
+        Quota {
+            sessions: user.quota.sessions.or(default.sessions),
+            cpu: user.quota.cpu.or(default.cpu),
+            memory: user.quota.memory.or(default.memory),
+            disk: user.quota.disk.or(default.disk),
+            optional: user.quota.optional,
+        }
+    }
+
     /// Returns true if the cluster has a recovery key that no admin has asked for.
     pub fn has_unfetched_key(&self) -> bool {
         self.cluster()
@@ -79,6 +104,11 @@ pub(crate) fn init(txn: &mut Txn<'_>, op: &InitCluster) -> Applied {
         feature_level: FIRST_LEVEL,
         recovery_key: None,
         is_key_fetched: false,
+        keyring: None,
+        rotated_at: Revision(0),
+        awaiting_keyring: BTreeSet::new(),
+        browser_access: None,
+        default_quota: Quota::default(),
         optional: ClusterFields::default(),
     });
     if let Some(token) = &op.token {
@@ -99,6 +129,15 @@ pub(crate) fn raise_level(txn: &mut Txn<'_>, feature_level: u32) -> Applied {
     let mut cluster = Cluster::clone(&find(txn));
     cluster.feature_level = feature_level;
     txn.put_without_event(cluster);
+    Ok(Outcome::Done)
+}
+
+/// Sets the default quota. Sessions that exceed it keep running.
+pub(crate) fn set_default_quota(txn: &mut Txn<'_>, quota: Quota) -> Applied {
+    txn.authorize(Permission::ManageCluster)?;
+    let mut cluster = Cluster::clone(&find(txn));
+    cluster.default_quota = quota;
+    txn.put(EventKind::ClusterDefaultQuotaSet, cluster);
     Ok(Outcome::Done)
 }
 

@@ -28,6 +28,7 @@ mod homes;
 mod leases;
 mod level;
 pub mod limits;
+mod machines;
 mod members;
 mod meta;
 pub mod operation;

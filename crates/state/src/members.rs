@@ -4,12 +4,13 @@
 //! member with a join token, which can be used once. Nodes also check here which data directory belongs to a node id: a
 //! directory that was replaced has lost its votes and must not vote under the old id.
 
-use regent_types::NodeId;
+use regent_types::{AgentId, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::record::{ApiToken, JoinScope, Member, MemberFields, Subject};
+use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
 use crate::store::txn::Txn;
 use crate::tokens::{self, CreateToken};
@@ -17,7 +18,7 @@ use crate::tokens::{self, CreateToken};
 pub(crate) mod record;
 
 /// Time after its admission in which a node may repeat the request, in case the response was lost.
-const ADMIT_RETRY_TIMEOUT_MS: u64 = 600_000;
+pub(crate) const ADMIT_RETRY_TIMEOUT_MS: u64 = 600_000;
 /// Maximum number of members. More members do not make the cluster more reliable, but each one costs connections.
 pub const MAX_MEMBERS: usize = 9;
 
@@ -58,24 +59,28 @@ pub(crate) fn admit(txn: &mut Txn<'_>, op: &AdmitMember) -> Applied {
             op.id
         )));
     }
-    if txn
-        .state()
-        .members()
-        .values()
-        .filter(|member| member.is_live())
-        .count()
-        >= MAX_MEMBERS
-    {
-        return Err(Rejection::WrongState(format!(
-            "the cluster has {MAX_MEMBERS} members, which is the maximum; remove one first"
-        )));
-    }
+    check_room(txn.state())?;
     if let Some(hash) = &op.token {
         let token = find_join_token(txn, hash, |scope| *scope == JoinScope::Node, "a node")?;
         tokens::revoke(txn, &token.id, "used by a node");
     }
-    let member = Member {
+    Ok(txn.put(EventKind::MemberAdded, new_member(txn, op)).into())
+}
+
+/// Rejects another member in a cluster that has the maximum.
+pub(crate) fn check_room(state: &State) -> Result<(), Rejection> {
+    if state.members().values().filter(|member| member.is_live()).count() >= MAX_MEMBERS {
+        return Err(Rejection::WrongState(format!(
+            "the cluster has {MAX_MEMBERS} members, which is the maximum; remove one first"
+        )));
+    }
+    Ok(())
+}
+
+pub(crate) fn new_member(txn: &Txn<'_>, op: &AdmitMember) -> Member {
+    Member {
         id: op.id,
+        name: None,
         incarnation: op.incarnation,
         peer: op.peer.clone(),
         http: op.http.clone(),
@@ -87,8 +92,7 @@ pub(crate) fn admit(txn: &mut Txn<'_>, op: &AdmitMember) -> Applied {
         store_replaced_at: None,
         leaves_until: None,
         optional: MemberFields::default(),
-    };
-    Ok(txn.put(EventKind::MemberAdded, member).into())
+    }
 }
 
 /// Updates the addresses of a member.
@@ -122,6 +126,7 @@ pub(crate) fn remove(txn: &mut Txn<'_>, id: NodeId, reason: &str) -> Applied {
             "node {id} is the only member of the cluster"
         )));
     }
+    tokens::revoke_of_root(txn, id);
     let member = Member {
         removed_at: Some(txn.now()),
         ..member
@@ -143,9 +148,7 @@ pub(crate) fn enrol(txn: &mut Txn<'_>, hash: &[u8; 32], op: &CreateToken) -> App
     let join = find_join_token(txn, hash, admits, &format!("the agent {agent}"))?;
     if let Subject::Join(scope) = &join.subject
         && scope.is_pattern()
-        && (txn.state().agent(agent).is_some() || txn.state().tokens_of(&op.subject).next().is_some()
-// A deleted agent would pass its homes on to the next one of its name.
-|| txn.state().homes_of_agent(agent).next().is_some() || txn.state().saved_homes_on(agent).next().is_some())
+        && is_name_taken(txn.state(), agent)
     {
         return Err(Rejection::Forbidden(format!(
             "agent {agent} already exists or still has homes, but this join token is for new agents; create one for this agent with \
@@ -155,6 +158,18 @@ pub(crate) fn enrol(txn: &mut Txn<'_>, hash: &[u8; 32], op: &CreateToken) -> App
     let made = tokens::insert(txn, op)?;
     tokens::revoke(txn, &join.id, &format!("used by agent {agent}"));
     Ok(made)
+}
+
+/// Returns true if a new agent with this id would inherit something: rights, homes, or the place beside a node.
+pub(crate) fn is_name_taken(state: &State, name: &AgentId) -> bool {
+    let has_token = state.tokens_of(&Subject::Agent(name.clone())).next().is_some();
+    let has_homes =
+        state.homes_of_agent(name).next().is_some() || state.saved_homes_on(name).next().is_some();
+    let has_node = state
+        .members()
+        .values()
+        .any(|member| member.name.as_ref() == Some(name));
+    state.agent(name).is_some() || has_token || has_homes || has_node
 }
 
 fn find_join_token(

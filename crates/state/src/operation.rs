@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use regent_types::keys::Keyring;
 use regent_types::{
     AgentId, CandidateId, CommandId, Epoch, FencingToken, HomeId, HomeName, LeaseName, NodeId, Principal,
     ProviderName, ReplicaName, RepositoryId, Revision, SessionName, StoreId, TemplateName, TokenId, UserName,
@@ -19,16 +20,18 @@ use crate::level::{FIRST_LEVEL, LATEST_LEVEL, UnsupportedLevel, check_level};
 use crate::meta::{Caller, Idempotency, Leadership};
 use crate::outcome::Applied;
 use crate::record::{
-    Audience, Capacity, IdentityProvider, Quota, RecoveryKey, Role, Scheduling, Store, WaiterLocation,
+    Audience, BrowserSettings, Capacity, IdentityProvider, KeyPart, Quota, RecoveryKey, Role, Scheduling,
+    Store, WaiterLocation,
 };
 use crate::store::codec::{self, CodecError};
 use crate::store::txn::Txn;
 use crate::{
-    agents, cluster, commands, faults, homes, leases, members, providers, prune, sessions, templates, tokens,
-    users,
+    agents, cluster, commands, faults, homes, leases, machines, members, providers, prune, sessions,
+    templates, tokens, users,
 };
 
 pub use crate::agents::{AgentConnected, RegisterAgent};
+pub use crate::cluster::browser_access::FinishOrder;
 pub use crate::cluster::{AuditedRequest, InitCluster};
 pub use crate::commands::delivery::{CommandReport, OutcomeDetails, OutcomeFields};
 pub use crate::commands::requests::CreateCommand;
@@ -37,6 +40,7 @@ pub use crate::homes::saves::requests::SaveRequest;
 pub use crate::homes::saves::stores::mirrors::{MirrorResult, ReportMirror, Upload};
 pub use crate::homes::{HomePath, ReportedHome};
 pub use crate::leases::queue::Campaign;
+pub use crate::machines::{JoinMachine, NewNode};
 pub use crate::members::AdmitMember;
 pub use crate::providers::link::{LinkAccounts, LinkedUsers};
 pub use crate::providers::names::NameClaim;
@@ -411,6 +415,50 @@ pub enum Operation {
     AgentShuttingDown(AgentId, Epoch),
     /// Creates a token of an admin with this id and hash, for a person who can write the data folder of a node.
     RecoverAdmin(TokenId, [u8; 32]),
+    /// Adds a machine that has a join token, possibly in place of a dead one.
+    JoinMachine(Box<JoinMachine>),
+    /// Completes the machine that has created or restored the cluster.
+    NameFirstMachine {
+        node: NodeId,
+        name: AgentId,
+        /// Id and SHA-256 of the token of its agent.
+        agent_token: Option<(TokenId, [u8; 32])>,
+    },
+    /// Creates a token of an admin for the root user of a member's machine.
+    CreateRootToken {
+        node: NodeId,
+        id: TokenId,
+        hash: [u8; 32],
+    },
+    /// Exchanges the token of a link to the console for a login with this id, hash and lifetime.
+    RedeemLink {
+        /// SHA-256 of the token in the link.
+        link: [u8; 32],
+        id: TokenId,
+        hash: [u8; 32],
+        ttl_ms: u64,
+    },
+    /// Stores the CA with which the first nodes have started. Ignored if the cluster has one.
+    SetFirstKeyring(Keyring),
+    /// Begins a rotation of the keys.
+    RotateKeys {
+        /// `None` if the nodes have their certificates from files.
+        keyring: Option<Keyring>,
+        recovery_part: KeyPart,
+    },
+    /// Records that a member has stored the keyring of a rotation.
+    ConfirmKeyring { node: NodeId, generation: u32 },
+    /// Sets or removes the names and the certificate for browsers.
+    SetBrowserAccess(Option<BrowserSettings>),
+    /// Begins an order of a certificate for browsers.
+    BeginOrder {
+        /// Time of the leader's wall clock.
+        wall_ms: u64,
+    },
+    /// Records the result of that order.
+    FinishOrder(FinishOrder),
+    /// Sets the limits of users who have none of their own.
+    SetDefaultQuota(Quota),
 }
 
 impl Operation {
@@ -509,6 +557,29 @@ impl Operation {
             Self::GiveUpStore(store) => homes::saves::stores::awaited::give_up(txn, store),
             Self::AgentShuttingDown(agent, epoch) => agents::shutting_down(txn, agent, *epoch),
             Self::RecoverAdmin(id, hash) => tokens::recover_admin(txn, id, *hash),
+            Self::JoinMachine(op) => machines::join(txn, op),
+            Self::NameFirstMachine {
+                node,
+                name,
+                agent_token,
+            } => machines::name_first(txn, *node, name, agent_token.as_ref()),
+            Self::CreateRootToken { node, id, hash } => tokens::create_for_root(txn, *node, id, *hash),
+            Self::RedeemLink {
+                link,
+                id,
+                hash,
+                ttl_ms,
+            } => tokens::redeem_link(txn, link, id, *hash, *ttl_ms),
+            Self::SetFirstKeyring(keyring) => cluster::keys::set_first(txn, keyring),
+            Self::RotateKeys {
+                keyring,
+                recovery_part,
+            } => cluster::keys::rotate(txn, keyring.as_ref(), recovery_part),
+            Self::ConfirmKeyring { node, generation } => cluster::keys::confirm(txn, *node, *generation),
+            Self::SetBrowserAccess(settings) => cluster::browser_access::set(txn, settings.as_ref()),
+            Self::BeginOrder { wall_ms } => cluster::browser_access::begin_order(txn, *wall_ms),
+            Self::FinishOrder(op) => cluster::browser_access::finish_order(txn, op),
+            Self::SetDefaultQuota(quota) => cluster::set_default_quota(txn, *quota),
             Self::ReviewHome(id) => sessions::transfers::review(txn, *id),
             Self::RequestSave(path, request) => sessions::homes::request_save(txn, path, request),
             Self::ReportMirror(op) => homes::saves::stores::mirrors::report(txn, op),
@@ -621,7 +692,7 @@ impl Operation {
             Self::SignIn(op) => op.verified.account.optional.level(),
             Self::PutProvider(provider) => provider.optional.level(),
             Self::CreateUser(op) => op.optional.level().max(op.quota.optional.level()),
-            Self::SetQuota { quota, .. } => quota.optional.level(),
+            Self::SetQuota { quota, .. } | Self::SetDefaultQuota(quota) => quota.optional.level(),
             Self::CreateToken(token) | Self::EnrolAgent { token, .. } => token.optional.level(),
             // Proposed only after all members have confirmed that they support the new level.
             Self::RaiseFeatureLevel { .. }
@@ -653,6 +724,16 @@ impl Operation {
             | Self::StoreRead(_)
             | Self::GiveUpStore(_)
             | Self::RecoverAdmin(..)
+            | Self::JoinMachine(_)
+            | Self::NameFirstMachine { .. }
+            | Self::CreateRootToken { .. }
+            | Self::RedeemLink { .. }
+            | Self::SetFirstKeyring(_)
+            | Self::RotateKeys { .. }
+            | Self::ConfirmKeyring { .. }
+            | Self::SetBrowserAccess(_)
+            | Self::BeginOrder { .. }
+            | Self::FinishOrder(_)
             | Self::AgentShuttingDown(..)
             | Self::UndeleteHome(..)
             | Self::ReviewRepositories(_)

@@ -109,6 +109,7 @@ pub enum Permission<'a> {
     RemoveMember,
     TakeBackup,
     ReadRecoveryKey,
+    ManageCluster,
     Unfreeze,
 }
 
@@ -435,6 +436,10 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
             Subject::Agent(_) => operator(false, "create tokens for agents"),
             Subject::Join(JoinScope::Agent(_)) => operator(false, "create join tokens for agents"),
             Subject::Join(JoinScope::Node) => admin(false, "create join tokens for nodes"),
+            Subject::Join(JoinScope::ReplacingNode(_) | JoinScope::ReplacingAgent(_)) => {
+                admin(false, "replace machines")
+            }
+            Subject::Join(JoinScope::Console) => admin(false, "create links that log in as an admin"),
         },
         P::CreatePermanentToken(subject) => {
             operator(false, "create tokens that outlive its own")?;
@@ -465,6 +470,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::RemoveMember => admin(false, "remove members"),
         P::TakeBackup => admin(false, "take backups"),
         P::ReadRecoveryKey => admin(false, "read the recovery key"),
+        P::ManageCluster => admin(false, "manage the settings and keys of the cluster"),
         P::Unfreeze => admin(false, "end the wait after a restore"),
     }
 }

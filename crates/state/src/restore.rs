@@ -28,8 +28,8 @@ use crate::leases::queue;
 use crate::meta::{Leadership, Meta};
 use crate::outcome::Outcome;
 use crate::record::{
-    Cluster, ClusterFields, Lease, Member, MemberFields, RecoveryKey, Restored, RestoredFields, Role,
-    StateVersion, Subject, User,
+    Cluster, Lease, Member, MemberFields, RecoveryKey, Restored, RestoredFields, Role, StateVersion, Subject,
+    User,
 };
 use crate::sessions::exclusive::{self, PreviousAgent};
 use crate::sessions::hosts;
@@ -81,7 +81,7 @@ pub struct RestorePlan {
     pub old_cluster_is_dead: bool,
     /// Id and SHA-256 of a new admin token.
     pub admin_token: Option<(TokenId, [u8; 32])>,
-    /// Recovery key that the operator has passed. Used if the state is from before the first store.
+    /// Recovery key that the operator has passed. Used if the state is from before the first store, or before a rotation.
     pub recovery_key: Option<RecoveryKey>,
 }
 
@@ -122,7 +122,9 @@ impl State {
             Some(_) => Some(admin_name(self).ok_or(RestoreError::NoAdmin)?),
         };
 
-        if !plan.keep_tokens && admin.is_none() && !admins(self).any(|user| user.password_hash.is_some()) {
+        // With a keyring, the new node creates a token for the root user of its machine.
+        let has_token = plan.keep_tokens || admin.is_some() || self.keyring().is_some();
+        if !has_token && !admins(self).any(|user| user.password_hash.is_some()) {
             return Err(RestoreError::LockedOut);
         }
 
@@ -189,13 +191,18 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
     }
     let now = txn.now();
     let awaited_stores = txn.state().stores_to_await(plan.recovery_key.as_ref());
-    txn.put_without_event(Cluster {
-        id: plan.cluster.clone(),
-        feature_level: old.feature_level,
-        recovery_key: old.recovery_key.clone().or_else(|| plan.recovery_key.clone()),
-        is_key_fetched: old.is_key_fetched || plan.recovery_key.is_some(),
-        optional: ClusterFields::default(),
-    });
+    let mut cluster = old.clone();
+    cluster.id = plan.cluster.clone();
+    // The operator's key may be from after the backup. Only with that can the cluster read the later saves.
+    if let Some(given) = &plan.recovery_key
+        && old.recovery_key.as_ref().is_none_or(|own| given.includes(own))
+    {
+        cluster.recovery_key = Some(given.clone());
+        cluster.is_key_fetched = true;
+    }
+    // The members that a rotation waited for are gone.
+    cluster.awaiting_keyring.clear();
+    txn.put_without_event(cluster);
     let base = match txn.state().restored() {
         // The old cluster had not read all stores itself.
         Some(earlier) if !earlier.awaited_stores.is_empty() => earlier.base.clone(),
@@ -218,11 +225,16 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
         optional: RestoredFields::default(),
     };
     txn.put(EventKind::ClusterRestored, restored);
+    // A node that is recovered in place still shares its machine with the agent of that name.
+    let mut old_members = txn.state().members().values();
+    let in_place = old_members.find(|member| member.is_live() && member.peer == plan.peer);
+    let name = in_place.and_then(|member| member.name.clone());
     for id in txn.state().members().clone().keys() {
         txn.remove_without_event::<Member>(id);
     }
     let member = Member {
         id: plan.node,
+        name,
         incarnation: plan.incarnation,
         peer: plan.peer.clone(),
         http: plan.http.clone(),
@@ -324,7 +336,9 @@ fn replace_tokens(txn: &mut Txn<'_>, plan: &RestorePlan, admin: Option<UserName>
         .state()
         .tokens()
         .values()
-        .filter(|token| !plan.keep_tokens || matches!(token.subject, Subject::Join(_)))
+        .filter(|token| {
+            !plan.keep_tokens || token.root_of.is_some() || matches!(token.subject, Subject::Join(_))
+        })
         .map(|token| token.id.clone())
         .collect();
     for id in revoked {

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use regent_types::{AgentId, TokenId, UserName};
+use regent_types::{AgentId, NodeId, TokenId, UserName};
 use serde::{Deserialize, Serialize};
 
 use crate::agents;
@@ -15,6 +15,7 @@ use crate::limits::MAX_TOKENS;
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::Permission;
 use crate::record::{ApiToken, JoinScope, Role, Subject, TokenFields, User};
+use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
 use crate::store::txn::Txn;
 
@@ -24,6 +25,8 @@ pub(crate) mod record;
 pub const MAX_TOKENS_PER_SUBJECT: usize = 1_000;
 /// Maximum lifetime of a join token, in milliseconds.
 const MAX_JOIN_MS: u64 = 24 * 60 * 60 * 1_000;
+/// Lifetime of the token for the root user of a node, in milliseconds.
+const ROOT_TOKEN_MS: u64 = 30 * 24 * 60 * 60 * 1_000;
 /// Maximum size of a description in bytes.
 const MAX_DESCRIPTION: usize = 1_000;
 
@@ -46,6 +49,17 @@ pub struct CreateToken {
     /// See [`ApiToken::is_permanent`].
     pub is_permanent: bool,
     pub optional: TokenFields,
+}
+
+impl State {
+    /// Returns the id and the scope of the join token with this hash, unless it is used or has expired. `now` is cluster time.
+    pub fn join_token(&self, hash: &[u8; 32], now: u64) -> Option<(&TokenId, &JoinScope)> {
+        let token = self.token_by_hash(hash)?;
+        match &token.subject {
+            Subject::Join(scope) if token.expires_at.is_none_or(|at| at.0 > now) => Some((&token.id, scope)),
+            Subject::Join(_) | Subject::User(_) | Subject::Agent(_) => None,
+        }
+    }
 }
 
 /// Creates a token. Beyond [`MAX_TOKENS_PER_SUBJECT`], a login replaces the oldest login, and other requests are
@@ -82,12 +96,68 @@ fn admin_token(
         created_at: txn.now(),
         expires_at: None,
         is_permanent: false,
+        root_of: None,
         optional: TokenFields::default(),
     }
 }
 
-/// Creates a token of the oldest local admin. It counts against no limit, because only an admin could make room.
+/// Creates a token of an admin that never expires.
 pub(crate) fn recover_admin(txn: &mut Txn<'_>, id: &TokenId, hash: [u8; 32]) -> Applied {
+    let reason = "made by `regent cluster admin-token`";
+    let token = token_of_local_admin(txn, id, hash, reason)?;
+    txn.put_with_reason(EventKind::TokenCreated, token, reason);
+    Ok(Outcome::Done)
+}
+
+/// Creates the token with which the root user of a member's machine acts as an admin.
+pub(crate) fn create_for_root(txn: &mut Txn<'_>, node: NodeId, id: &TokenId, hash: [u8; 32]) -> Applied {
+    let mut token = token_of_local_admin(txn, id, hash, &format!("root on node {node}"))?;
+    if !txn.state().member(&node).is_some_and(|member| member.is_live()) {
+        return Err(Rejection::WrongState(format!("node {node} is not a member")));
+    }
+    token.root_of = Some(node);
+    token.expires_at = Some(txn.now().plus(ROOT_TOKEN_MS));
+    Ok(txn.put(EventKind::TokenCreated, token).into())
+}
+
+/// Revokes the tokens of the root user of a node's machine.
+pub(crate) fn revoke_of_root(txn: &mut Txn<'_>, node: NodeId) {
+    let own = txn
+        .state()
+        .tokens()
+        .values()
+        .filter(|token| token.root_of == Some(node));
+    for id in own.map(|token| token.id.clone()).collect::<Vec<_>>() {
+        revoke(txn, &id, "its node was removed");
+    }
+}
+
+/// Exchanges the token of a link to the console for a login of an admin.
+pub(crate) fn redeem_link(
+    txn: &mut Txn<'_>,
+    link: &[u8; 32],
+    id: &TokenId,
+    hash: [u8; 32],
+    ttl_ms: u64,
+) -> Applied {
+    let mut login = token_of_local_admin(txn, id, hash, "login with a link")?;
+    let Some((link, JoinScope::Console)) = txn.state().join_token(link, txn.now().0) else {
+        return Err(Rejection::Unauthenticated);
+    };
+    let link = link.clone();
+    login.login = true;
+    login.expires_at = Some(txn.now().plus(ttl_ms));
+    revoke(txn, &link, "used for a login");
+    Ok(txn.put(EventKind::TokenCreated, login).into())
+}
+
+/// Returns a new token of the oldest local admin. It counts against no limit, because only an admin could make room.
+fn token_of_local_admin(
+    txn: &Txn<'_>,
+    id: &TokenId,
+    hash: [u8; 32],
+    description: &str,
+) -> Result<ApiToken, Rejection> {
     txn.authorize(Permission::ActAsCluster)?;
     let state = txn.state();
     state.require_absent::<ApiToken>(id)?;
@@ -100,10 +170,7 @@ pub(crate) fn recover_admin(txn: &mut Txn<'_>, id: &TokenId, hash: [u8; 32]) -> 
         .filter(|user| user.role == Role::Admin && user.account.is_none());
     let admin = admins.min_by_key(|user| user.id).map(|user| user.name.clone());
     let admin = admin.ok_or_else(|| Rejection::WrongState("the cluster has no local admin".to_owned()))?;
-    let reason = "made by `regent cluster admin-token`";
-    let token = admin_token(txn, &admin, &(id.clone(), hash), reason);
-    txn.put_with_reason(EventKind::TokenCreated, token, reason);
-    Ok(Outcome::Done)
+    Ok(admin_token(txn, &admin, &(id.clone(), hash), description))
 }
 
 /// Creates a token without checking permissions.
@@ -155,6 +222,7 @@ pub(crate) fn insert(txn: &mut Txn<'_>, op: &CreateToken) -> Applied {
         created_at: now,
         expires_at: own_end.into_iter().chain(parent_end).min(),
         is_permanent: op.is_permanent,
+        root_of: None,
         optional: op.optional.clone(),
     };
     Ok(txn.put(EventKind::TokenCreated, token).into())
@@ -166,7 +234,12 @@ fn parent_of(txn: &Txn<'_>, op: &CreateToken) -> Option<Arc<ApiToken>> {
     if !matches!(op.subject, Subject::User(_)) || op.is_permanent {
         return None;
     }
-    txn.state().token(&txn.actor.client()?.token).cloned()
+    let used = txn.state().token(&txn.actor.client()?.token)?;
+    // The token of a root user is no login: its node replaces it regularly.
+    if used.root_of.is_some() {
+        return None;
+    }
+    Some(used.clone())
 }
 
 fn may_create(txn: &Txn<'_>, op: &CreateToken) -> Result<(), Rejection> {

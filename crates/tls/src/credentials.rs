@@ -1,4 +1,5 @@
-//! TLS credentials of a node, reloaded when their files change.
+//! TLS credentials of a node. They come from files, and are reloaded when those change. Or the node has the key of the CA, issues
+//! its own certificate at each start, and renews that after half of its lifetime.
 //!
 //! Invariant: credentials were valid when they were loaded. The key matches the certificate, and the
 //! certificate is signed by the CA, has not expired and names this node. If new files are invalid, the old
@@ -10,7 +11,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use parking_lot::Mutex;
 use regent_types::NodeId;
+use regent_types::keys::Keyring;
 use rustls::client::danger::ServerCertVerifier as _;
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -21,9 +24,10 @@ use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::files::{self, FileContents, Files};
-use crate::http_certificate::{HttpCertificate, HttpResolver};
-use crate::names::Subject;
+use crate::authority::{Authority, RENEWED_DAYS};
+use crate::files::{self, FileContents, Files, HttpFiles};
+use crate::http_certificate::{BrowserCertificate, BrowserCertificates, HttpCertificate, HttpResolver};
+use crate::names::{DnsNames, Subject};
 use crate::{Error, NotANodeCertificate, PEER_HOST, provider, unix_time};
 
 /// Interval between checks of the files for changes.
@@ -49,10 +53,51 @@ pub struct Credentials {
     files: Files,
     node: NodeId,
     http_clients: HttpClientAuth,
-    http_certificate: Option<Arc<HttpCertificate>>,
+    /// With an issuer, the paths in `files` only appear in messages.
+    issuer: Option<Mutex<OwnIssuer>>,
+    browsers: Arc<BrowserCertificates>,
     current: ArcSwap<LoadedCredentials>,
     reload_error: ArcSwapOption<String>,
     check_requested: Notify,
+}
+
+/// Everything with which a node issues its own certificate.
+#[derive(Debug, Clone)]
+pub struct OwnIssuer {
+    /// The CA of the cluster.
+    pub keyring: Arc<Keyring>,
+    /// File that stores the keyring, for messages.
+    pub file: PathBuf,
+    /// Host names and IP addresses under which clients reach the node.
+    pub hosts: Vec<String>,
+}
+
+impl OwnIssuer {
+    fn issue(&self, node: NodeId) -> Result<FileContents, Error> {
+        let keyring = &self.keyring;
+        let issued = Authority::open(&keyring.ca)?.issue_node(node, &self.hosts, RENEWED_DAYS)?;
+        let mut chain = vec![issued.certificate.as_str()];
+        chain.extend(
+            keyring
+                .former
+                .iter()
+                .map(|former| former.cross_certificate.as_str()),
+        );
+        let mut trusted = vec![keyring.ca.certificate.as_str()];
+        if keyring.is_rotating {
+            trusted.extend(
+                keyring
+                    .former
+                    .first()
+                    .map(|previous| previous.certificate.as_str()),
+            );
+        }
+        Ok(FileContents {
+            cert: chain.join("\n").into(),
+            ca: trusted.join("\n").into(),
+            key: issued.key.into(),
+        })
+    }
 }
 
 struct LoadedCredentials {
@@ -61,7 +106,8 @@ struct LoadedCredentials {
     peer_client: Arc<ClientConfig>,
     http: Arc<ServerConfig>,
     http_with_client_auth: Arc<ServerConfig>,
-    not_after: i64,
+    browser_port: Arc<ServerConfig>,
+    subject: Subject,
     /// Expiry of the CA that lasts longest. Nodes ignore it, but browsers and most other clients do not.
     ca_not_after: i64,
 }
@@ -79,18 +125,70 @@ impl fmt::Debug for Credentials {
 impl Credentials {
     /// Loads the credentials of `node`.
     pub fn load(files: Files, node: NodeId, http_clients: HttpClientAuth) -> Result<Self, Error> {
-        let http = files.http.clone().map(HttpCertificate::load).transpose()?;
-        let http = http.map(Arc::new);
-        let current = LoadedCredentials::new(&files, files.read()?, node, http.clone())?;
+        let contents = files.read()?;
+        Self::new(files, contents, node, http_clients)
+    }
+
+    /// Issues the certificate of `node`.
+    pub fn issue(issuer: OwnIssuer, node: NodeId, http: Option<HttpFiles>) -> Result<Self, Error> {
+        let files = Files {
+            cert: issuer.file.clone(),
+            key: issuer.file.clone(),
+            ca: issuer.file.clone(),
+            http,
+        };
+        let mut credentials = Self::new(files, issuer.issue(node)?, node, HttpClientAuth::Disabled)?;
+        credentials.issuer = Some(Mutex::new(issuer));
+        Ok(credentials)
+    }
+
+    fn new(
+        files: Files,
+        contents: FileContents,
+        node: NodeId,
+        http_clients: HttpClientAuth,
+    ) -> Result<Self, Error> {
+        let browsers = BrowserCertificates::load(files.http.clone())?;
+        let current = LoadedCredentials::new(&files, contents, node, &browsers)?;
         Ok(Self {
             files,
             node,
             http_clients,
-            http_certificate: http,
+            issuer: None,
+            browsers,
             current: ArcSwap::from_pointee(current),
             reload_error: ArcSwapOption::empty(),
             check_requested: Notify::new(),
         })
+    }
+
+    /// Returns the CA of the cluster, if the node issues its own certificate.
+    pub fn keyring(&self) -> Option<Arc<Keyring>> {
+        Some(self.issuer.as_ref()?.lock().keyring.clone())
+    }
+
+    /// Issues a certificate with another keyring, and trusts the CAs of that. Has no effect on certificates from files.
+    pub fn set_keyring(&self, keyring: Keyring) -> Result<(), Error> {
+        let Some(mut issuer) = self.issuer.as_ref().map(Mutex::lock) else {
+            return Ok(());
+        };
+        let next = OwnIssuer {
+            keyring: Arc::new(keyring),
+            ..issuer.clone()
+        };
+        self.replace(next.issue(self.node)?)?;
+        *issuer = next;
+        Ok(())
+    }
+
+    /// Sets the certificate for browsers that the settings of the cluster contain.
+    pub fn set_browser_certificate(&self, certificate: Option<Arc<BrowserCertificate>>) {
+        self.browsers.of_cluster.store(certificate);
+    }
+
+    /// Returns the configuration of the port for browsers. There, a name of the node also gets the certificate for browsers.
+    pub fn browser_port(&self) -> Arc<ServerConfig> {
+        self.current.load().browser_port.clone()
     }
 
     /// Returns the configuration for incoming peer connections. Peers must present a certificate signed by
@@ -122,7 +220,7 @@ impl Credentials {
     /// Returns whether the certificate for browsers is valid for this host name, or contains this wildcard. Returns
     /// `None` if there is no such certificate.
     pub fn http_certificate_covers(&self, host: &str) -> Option<bool> {
-        self.http_certificate.as_ref().map(|http| http.covers(host))
+        self.browsers.of_files.as_ref().map(|http| http.covers(host))
     }
 
     /// Returns the node that a peer's certificate names. The TLS handshake must have verified the
@@ -141,20 +239,26 @@ impl Credentials {
 
     /// Returns when the first of the certificates expires, in seconds since 1970.
     pub fn not_after(&self) -> i64 {
-        let own = self.current.load().not_after;
-        let http = self.http_certificate.as_ref();
-        http.map_or(own, |http| own.min(http.not_after()))
+        let own = self.current.load().subject.not_after;
+        let of_files = self.browsers.of_files.iter().map(HttpCertificate::not_after);
+        let of_cluster = self
+            .browsers
+            .of_cluster
+            .load_full()
+            .map(|certificate| certificate.not_after());
+        of_files.chain(of_cluster).fold(own, i64::min)
     }
 
     /// Returns the file of the certificate that expires first, with that time in seconds since 1970, if less than two weeks are left.
     pub fn expiring(&self) -> Option<(&Path, i64)> {
         let current = self.current.load();
         let mut all = vec![
-            (&*self.files.cert, current.not_after),
+            (&*self.files.cert, current.subject.not_after),
             (&*self.files.ca, current.ca_not_after),
         ];
         all.extend(
-            self.http_certificate
+            self.browsers
+                .of_files
                 .iter()
                 .map(|http| (&*http.files().cert, http.not_after())),
         );
@@ -164,7 +268,7 @@ impl Credentials {
 
     /// Returns true if the node's own certificate has expired, so that neither peers nor agents can connect.
     pub fn has_expired(&self) -> bool {
-        self.current.load().not_after < unix_time()
+        self.current.load().subject.not_after < unix_time()
     }
 
     /// Returns the error of the last check by [`Credentials::follow`].
@@ -172,23 +276,35 @@ impl Credentials {
         self.reload_error.load_full()
     }
 
-    /// Loads the files of the node's own certificate if they changed. Returns whether they did.
+    /// Renews the node's own certificate if that is due, or loads its files if they changed. Returns whether it was replaced.
     pub fn reload(&self) -> Result<bool, Error> {
-        let contents = self.files.read()?;
-        if contents == self.current.load().contents {
+        // Locked until the end, so that a renewal cannot undo a rotation.
+        let issuer = self.issuer.as_ref().map(Mutex::lock);
+        let current = self.current.load();
+        let contents = match &issuer {
+            Some(issuer) if current.subject.is_due_for_renewal() => issuer.issue(self.node)?,
+            Some(_) => return Ok(false),
+            None => self.files.read()?,
+        };
+        if contents == current.contents {
             return Ok(false);
         }
-        let http = self.http_certificate.clone();
-        let current = LoadedCredentials::new(&self.files, contents, self.node, http)?;
-        self.current.store(Arc::new(current));
+        self.replace(contents)?;
         Ok(true)
+    }
+
+    fn replace(&self, contents: FileContents) -> Result<(), Error> {
+        let loaded = LoadedCredentials::new(&self.files, contents, self.node, &self.browsers)?;
+        self.current.store(Arc::new(loaded));
+        Ok(())
     }
 
     /// Loads the files of the certificate for browsers if they changed. Returns whether they did.
     pub fn reload_http_certificate(&self) -> Result<bool, Error> {
-        self.http_certificate
+        self.browsers
+            .of_files
             .as_ref()
-            .map_or(Ok(false), |http| http.reload())
+            .map_or(Ok(false), HttpCertificate::reload)
     }
 
     /// Requests an immediate check of the files. [`Credentials::follow`] logs the result.
@@ -199,10 +315,10 @@ impl Credentials {
     /// Reloads changed files until `stop` is cancelled. Checks regularly and on [`Credentials::reload_now`].
     pub async fn follow(self: Arc<Self>, stop: CancellationToken) {
         let mut own = ReloadLog::new(&self.files.cert);
-        let http = self.http_certificate.clone();
+        let http = self.browsers.of_files.as_ref();
         let mut http = http.map(|http| (ReloadLog::new(&http.files().cert), http));
         loop {
-            own.warn_before_expiry(self.current.load().not_after);
+            own.warn_before_expiry(self.current.load().subject.not_after);
             if let Some((log, http)) = &mut http {
                 log.warn_before_expiry(http.not_after());
             }
@@ -288,7 +404,7 @@ impl LoadedCredentials {
         files: &Files,
         contents: FileContents,
         node: NodeId,
-        http_certificate: Option<Arc<HttpCertificate>>,
+        browsers: &Arc<BrowserCertificates>,
     ) -> Result<Self, Error> {
         let chain = files::certificates(&files.cert, &contents.cert)?;
         let roots = Arc::new(files::roots(&files.ca, &contents.ca)?);
@@ -328,12 +444,13 @@ impl LoadedCredentials {
             .map_err(refused)?;
         peer_client.resumption = Resumption::disabled();
 
-        let resolver = Arc::new(HttpResolver {
-            node: Arc::new(CertifiedKey::from_der(chain, key()?, &provider()).map_err(refused)?),
-            node_names: subject.names,
-            http: http_certificate,
-        });
-        let http = |clients| {
+        let own_key = Arc::new(CertifiedKey::from_der(chain, key()?, &provider()).map_err(refused)?);
+        let http = |clients, node_names: &DnsNames| {
+            let resolver = HttpResolver {
+                node: own_key.clone(),
+                node_names: node_names.clone(),
+                browsers: browsers.clone(),
+            };
             let config = ServerConfig::builder_with_provider(provider())
                 .with_safe_default_protocol_versions()
                 .map_err(refused)?;
@@ -341,16 +458,17 @@ impl LoadedCredentials {
                 None => config.with_no_client_auth(),
                 Some(verifier) => config.with_client_cert_verifier(verifier),
             };
-            let mut config = config.with_cert_resolver(resolver.clone());
+            let mut config = config.with_cert_resolver(Arc::new(resolver));
             config.alpn_protocols = vec![b"http/1.1".to_vec()];
             Ok::<_, Error>(Arc::new(config))
         };
         Ok(Self {
             peer_server: Arc::new(peer_server),
             peer_client: Arc::new(peer_client),
-            http: http(None)?,
-            http_with_client_auth: http(Some(clients))?,
-            not_after: subject.not_after,
+            http: http(None, &subject.names)?,
+            http_with_client_auth: http(Some(clients), &subject.names)?,
+            browser_port: http(None, &DnsNames::default())?,
+            subject,
             ca_not_after,
             contents,
         })

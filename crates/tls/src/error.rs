@@ -43,6 +43,17 @@ pub enum Error {
         /// Describes the problem; continues "the certificate PATH".
         what: String,
     },
+    /// A file cannot be replaced.
+    #[error("cannot write {}: {source}", path.display())]
+    Write {
+        /// Path of the file.
+        path: PathBuf,
+        /// Error of the operating system.
+        source: std::io::Error,
+    },
+    /// A CA or a host name is not valid.
+    #[error("cannot issue a certificate: {0}")]
+    Issue(#[from] rcgen::Error),
     /// The system trust store is empty.
     #[error(
         "found no trusted certificates on this machine; pass the cluster's CA with --ca-file (REGENT_CA_FILE)"

@@ -9,7 +9,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
+use regent_types::keys::CertificateWithKey;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
@@ -20,14 +21,20 @@ use crate::{Error, provider, unix_time};
 /// A certificate with its key, reloaded when its files change.
 pub(crate) struct HttpCertificate {
     files: HttpFiles,
-    current: ArcSwap<LoadedCertificate>,
+    current: ArcSwap<BrowserCertificate>,
 }
 
-struct LoadedCertificate {
+/// A parsed certificate for browsers, with its key.
+pub struct BrowserCertificate {
     contents: HttpFileContents,
     key: Arc<CertifiedKey>,
-    names: DnsNames,
-    not_after: i64,
+    subject: Subject,
+}
+
+impl fmt::Debug for BrowserCertificate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.subject.fmt(f)
+    }
 }
 
 // Not derived, because the contents include the key.
@@ -42,7 +49,7 @@ impl fmt::Debug for HttpCertificate {
 impl HttpCertificate {
     /// Loads the certificate. Accepts an expired one, because a node without the certificate serves agents all the same.
     pub(crate) fn load(files: HttpFiles) -> Result<Self, Error> {
-        let current = LoadedCertificate::new(&files, files.read()?)?;
+        let current = BrowserCertificate::new(&files, files.read()?)?;
         Ok(Self {
             files,
             current: ArcSwap::from_pointee(current),
@@ -55,8 +62,8 @@ impl HttpCertificate {
         if contents == self.current.load().contents {
             return Ok(false);
         }
-        let current = LoadedCertificate::new(&self.files, contents)?;
-        if current.not_after <= unix_time() {
+        let current = BrowserCertificate::new(&self.files, contents)?;
+        if current.not_after() <= unix_time() {
             return Err(Error::certificate(&self.files.cert, "has expired; replace it"));
         }
         self.current.store(Arc::new(current));
@@ -69,16 +76,46 @@ impl HttpCertificate {
 
     /// Returns when the certificate expires, in seconds since 1970.
     pub(crate) fn not_after(&self) -> i64 {
-        self.current.load().not_after
+        self.current.load().not_after()
     }
 
     /// Returns whether the certificate is valid for this host name, or contains this wildcard.
     pub(crate) fn covers(&self, host: &str) -> bool {
-        self.current.load().names.covers(host)
+        self.current.load().covers(host)
     }
 }
 
-impl LoadedCertificate {
+impl BrowserCertificate {
+    /// Parses a certificate. Rejects one that is not valid yet, lacks DNS names or has another key.
+    pub fn parse(pem: &CertificateWithKey) -> Result<Self, Error> {
+        let labels = HttpFiles {
+            cert: "chain".into(),
+            key: "file".into(),
+        };
+        Self::new(
+            &labels,
+            HttpFileContents {
+                cert: pem.certificate.clone().into(),
+                key: pem.key.clone().into(),
+            },
+        )
+    }
+
+    /// Returns whether the certificate is valid for this host name, or contains this wildcard.
+    pub fn covers(&self, host: &str) -> bool {
+        self.subject.names.covers(host)
+    }
+
+    /// Returns when the certificate expires, in seconds since 1970.
+    pub fn not_after(&self) -> i64 {
+        self.subject.not_after
+    }
+
+    /// Returns true if half of its lifetime is over.
+    pub fn is_due_for_renewal(&self) -> bool {
+        self.subject.is_due_for_renewal()
+    }
+
     /// Checks the certificate, except for its issuer, which only clients can judge.
     fn new(files: &HttpFiles, contents: HttpFileContents) -> Result<Self, Error> {
         let invalid = |what: &str| Error::certificate(&files.cert, what);
@@ -99,9 +136,30 @@ impl LoadedCertificate {
         Ok(Self {
             contents,
             key: Arc::new(key),
-            names: subject.names,
-            not_after: subject.not_after,
+            subject,
         })
+    }
+}
+
+/// The certificates for browsers. That of the cluster's settings comes before that of the node's files.
+#[derive(Debug)]
+pub(crate) struct BrowserCertificates {
+    pub(crate) of_cluster: ArcSwapOption<BrowserCertificate>,
+    pub(crate) of_files: Option<HttpCertificate>,
+}
+
+impl BrowserCertificates {
+    pub(crate) fn load(files: Option<HttpFiles>) -> Result<Arc<Self>, Error> {
+        Ok(Arc::new(Self {
+            of_cluster: ArcSwapOption::empty(),
+            of_files: files.map(HttpCertificate::load).transpose()?,
+        }))
+    }
+
+    fn key_for(&self, host: &str) -> Option<Arc<CertifiedKey>> {
+        let of_files = self.of_files.as_ref().map(|files| files.current.load_full());
+        let mut all = self.of_cluster.load_full().into_iter().chain(of_files);
+        Some(all.find(|certificate| certificate.covers(host))?.key.clone())
     }
 }
 
@@ -109,17 +167,20 @@ impl LoadedCertificate {
 #[derive(Debug)]
 pub(crate) struct HttpResolver {
     pub(crate) node: Arc<CertifiedKey>,
+    /// Names that always get the node's own certificate.
     pub(crate) node_names: DnsNames,
-    pub(crate) http: Option<Arc<HttpCertificate>>,
+    pub(crate) browsers: Arc<BrowserCertificates>,
 }
 
 impl ResolvesServerCert for HttpResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         // Clients that connect to an IP address send no name.
-        let selected = hello.server_name().and_then(|host| {
-            let http = self.http.as_ref()?.current.load();
-            (!self.node_names.contains(host) && http.names.covers(host)).then(|| http.key.clone())
-        });
-        selected.or_else(|| Some(self.node.clone()))
+        if let Some(host) = hello.server_name()
+            && !self.node_names.contains(host)
+            && let Some(key) = self.browsers.key_for(host)
+        {
+            return Some(key);
+        }
+        Some(self.node.clone())
     }
 }

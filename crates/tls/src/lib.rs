@@ -4,7 +4,9 @@
 //! one CA. A certificate that it signed and that names a node identifies that node. Callers of the public API
 //! still authenticate with tokens.
 //!
-//! - [`Credentials`]: certificate, key and CA of a node, reloaded when the files change
+//! - [`Credentials`]: certificate, key and CA of a node, from files or issued by the node itself
+//! - [`Authority`]: creates CAs and certificates
+//! - `ca_file`: lets clients follow a rotation of the CA
 //! - `http_certificate`: second certificate of the HTTP port, for browsers
 //! - [`Trust`]: CA that clients and agents trust, and their optional client certificate
 //! - `names`: DNS names that identify nodes in certificates
@@ -12,6 +14,8 @@
 //! - [`connect_to_program`]: connections to programs in sessions, with any certificate
 //! - [`explain()`]: explanations of failed handshakes
 
+mod authority;
+mod ca_file;
 mod credentials;
 mod error;
 mod explain;
@@ -26,12 +30,15 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustls::crypto::{CryptoProvider, ring};
 
-pub use credentials::{Credentials, FILE_CHECK_INTERVAL, HttpClientAuth};
+pub use authority::{Authority, CA_DAYS};
+pub use ca_file::{fingerprint, follow_rotation};
+pub use credentials::{Credentials, FILE_CHECK_INTERVAL, HttpClientAuth, OwnIssuer};
 pub use error::{Error, NotANodeCertificate};
 pub use explain::{explain, is_unknown_ca};
 pub use files::{Files, HttpFiles, foreign_owner, is_secret, owner_only};
+pub use http_certificate::BrowserCertificate;
 pub use names::{PEER_HOST, is_host, node_host};
-pub use program::connect_to_program;
+pub use program::{accept_any_certificate, connect_to_program};
 pub use rustls::{ClientConfig, ServerConfig};
 pub use trust::{ClientCertificate, Trust};
 

@@ -80,6 +80,11 @@ impl Subject {
         })
     }
 
+    /// Returns true if half of its lifetime is over, or if the clock was set back to before its start.
+    pub(crate) fn is_due_for_renewal(&self) -> bool {
+        !(self.not_before..self.not_before.midpoint(self.not_after)).contains(&crate::unix_time())
+    }
+
     /// Returns the node that the certificate identifies.
     pub(crate) fn node(&self) -> Result<NodeId, String> {
         // The other names are those that clients use.
@@ -92,6 +97,11 @@ impl Subject {
             (Some(one), Some(two)) => Err(format!("names more than one node: {one} and {two}")),
         }
     }
+}
+
+pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
+    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
+    digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
 fn node_of(name: &str) -> Option<NodeId> {

@@ -1,7 +1,8 @@
 //! TLS connections to programs in sessions, for ports with `appProtocol: https`.
 //!
 //! Certificates and signatures are not checked. Such programs usually sign their own certificates, and the agent has
-//! connected inside the session, so the other side is already known. Never use this for a connection between machines.
+//! connected inside the session, so the other side is already known. Between machines, only the download of a CA whose hash is
+//! known works like this.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -17,7 +18,10 @@ use tokio_rustls::client::TlsStream;
 
 use crate::provider;
 
-static CONNECTOR: LazyLock<TlsConnector> = LazyLock::new(|| {
+static CONNECTOR: LazyLock<TlsConnector> = LazyLock::new(|| accept_any_certificate().into());
+
+/// Returns a configuration that verifies nothing. The caller must send no secret, and must check the answer by other means.
+pub fn accept_any_certificate() -> Arc<ClientConfig> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect("the provider supports the default protocol versions")
@@ -26,8 +30,8 @@ static CONNECTOR: LazyLock<TlsConnector> = LazyLock::new(|| {
         .with_no_client_auth();
     // Programs of different sessions can have the same name, and must not receive each other's tickets.
     config.resumption = Resumption::disabled();
-    Arc::new(config).into()
-});
+    Arc::new(config)
+}
 
 /// Starts TLS on a connection to a program. `host` is the `Host` header of its requests. The error text is for users.
 pub async fn connect_to_program<S: AsyncRead + AsyncWrite + Unpin>(

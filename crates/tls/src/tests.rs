@@ -15,6 +15,8 @@ use tempfile::TempDir;
 
 use super::*;
 
+mod authority;
+
 struct Ca {
     pem: String,
     issuer: Issuer<'static, KeyPair>,

@@ -3,11 +3,13 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use rustls::{ClientConfig, RootCertStore};
+use rustls::client::{Resumption, WantsClientCert};
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
 
+use crate::ca_file::CaFile;
 use crate::{Error, files, provider};
 
-/// TLS settings of a client or an agent. Files are read when the client is created.
+/// TLS settings of a client or an agent. Files are read when the client is created, and the CA again for each connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Trust {
     /// CA of the cluster. `None` trusts the system trust store.
@@ -28,11 +30,11 @@ pub struct ClientCertificate {
 impl Trust {
     /// Returns the TLS configuration for connections to nodes.
     pub fn client_config(&self) -> Result<Arc<ClientConfig>, Error> {
-        let roots = match &self.ca {
-            Some(ca) => files::roots(ca, &files::read(ca)?)?,
-            None => machine_roots()?,
+        let Some(ca) = &self.ca else {
+            return self.with_roots(machine_roots()?);
         };
-        self.with_roots(roots)
+        let verifier = Arc::new(CaFile::open(ca)?);
+        self.finish(builder().dangerous().with_custom_certificate_verifier(verifier))
     }
 
     /// Returns a configuration that trusts no certificate and reads no files, for clients that do not use
@@ -47,10 +49,13 @@ impl Trust {
     }
 
     fn with_roots(&self, roots: RootCertStore) -> Result<Arc<ClientConfig>, Error> {
-        let config = ClientConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .expect("the provider supports the default protocol versions")
-            .with_root_certificates(roots);
+        self.finish(builder().with_root_certificates(roots))
+    }
+
+    fn finish(
+        &self,
+        config: ConfigBuilder<ClientConfig, WantsClientCert>,
+    ) -> Result<Arc<ClientConfig>, Error> {
         let mut config = match &self.identity {
             None => config.with_no_client_auth(),
             Some(ClientCertificate { cert, key }) => {
@@ -61,9 +66,17 @@ impl Trust {
                     .map_err(|error| Error::wrong_key(cert, key, &error))?
             }
         };
+        // A resumed session would skip the verification, also with a machine whose CA was replaced since.
+        config.resumption = Resumption::disabled();
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(Arc::new(config))
     }
+}
+
+fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .expect("the provider supports the default protocol versions")
 }
 
 fn machine_roots() -> Result<RootCertStore, Error> {

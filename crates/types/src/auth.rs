@@ -202,7 +202,8 @@ pub struct CreateToken {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<UserName>,
     /// Create a join token, which admits one new node or agent. Value: `node`, `agent:ID`, or `agent:PREFIX*` for any
-    /// agent id with this prefix. A join token can be used once.
+    /// agent id with this prefix. `node-replacing:NAME` and `agent-replacing:NAME` also remove a dead machine, and `console` is
+    /// for `POST /auth/link`. A join token can be used once.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join: Option<String>,
     /// Description of up to 256 bytes, shown in lists.
@@ -233,7 +234,7 @@ pub struct ApiToken {
     /// Agent that the token authenticates; absent for other tokens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub agent_id: Option<AgentId>,
-    /// Nodes or agents that a join token admits (`node`, `agent:ID` or `agent:PREFIX*`); absent for other tokens.
+    /// Scope of a join token, such as `node` or `agent:ID`; absent for other tokens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join: Option<String>,
     /// Role that the token grants.

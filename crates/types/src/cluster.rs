@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ClusterId, NodeId, Revision, StoreId, Time};
+use crate::keys::Keyring;
+use crate::{AgentId, ClusterId, NodeId, Revision, StoreId, Time};
 
 /// Response to `GET /cluster`: the cluster as seen by the node that answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,6 +130,9 @@ impl Severity {
 pub struct Member {
     /// Id of the node.
     pub id: NodeId,
+    /// Name of its machine, if `regent init` or `regent join` has set that up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<AgentId>,
     /// Raft role: `leader`, `follower`, `candidate` or `learner`; `unknown` if the node cannot be reached.
     pub role: String,
     /// `true` if the node votes. New nodes become voters after they have replicated the log.
@@ -189,6 +193,8 @@ pub struct JoinResponse {
     pub members: Vec<JoinedMember>,
     /// Shared secret with which members authenticate each other.
     pub cluster_secret: String,
+    /// The CA with its key, if the nodes issue their own certificates.
+    pub keyring: Option<Keyring>,
 }
 
 /// Address and data directory of a member, as sent to a new node.
@@ -269,6 +275,6 @@ pub const REQUEST_ID_HEADER: &str = "x-request-id";
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RecoveryKey {
-    /// Secret key in the format of `age`.
+    /// Identity file of `age`: one line, and two more for each rotation of the keys.
     pub key: String,
 }

@@ -6,6 +6,7 @@
 
 pub mod agent;
 pub mod auth;
+pub mod browser_access;
 pub mod cidr;
 pub mod cluster;
 pub mod command;
@@ -17,9 +18,11 @@ mod health_check;
 pub mod home;
 pub mod id;
 pub mod image;
+pub mod keys;
 pub mod lease;
 mod lenient;
 mod log_time;
+pub mod machine;
 pub mod observe;
 mod port;
 pub mod problem;

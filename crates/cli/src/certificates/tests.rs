@@ -75,7 +75,7 @@ fn client_certificate_is_rejected_as_node_certificate() {
     let (ca, out) = (folder.path().join("ca"), folder.path().join("client"));
     write_ca(&ca, 1).unwrap();
     let authority = Authority::open(&ca).unwrap();
-    let issued = authority.issue_client("alice", 1).unwrap();
+    let issued = authority.issuer.issue_client("alice", 1).unwrap();
     write(&authority, &issued, &out, "client", String::new()).unwrap();
     let trust = Trust {
         ca: Some(out.join("ca.pem")),

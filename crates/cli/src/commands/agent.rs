@@ -218,7 +218,8 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
     }
 }
 
-async fn drain(
+/// Drains an agent, and shows the progress while it waits.
+pub(crate) async fn drain(
     client: &Client,
     id: &AgentId,
     deadline: Option<HumanDuration>,

@@ -1,16 +1,19 @@
 //! `regent cluster`: status, members and leadership of a cluster. Backups are in [`crate::recovery`].
 
+mod add;
+mod browser_access;
+pub(crate) mod keys;
+
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Subcommand;
 use regent_client::Client;
-use regent_types::auth::CreateToken;
+use regent_types::auth::Quota;
 use regent_types::cluster::{Cluster, ClusterProblem, Member, Severity};
-use regent_types::duration::HumanDuration;
 use regent_types::{NodeId, StoreId};
 
-use super::token::{JOIN_TOKEN_LIFETIME, print_secret};
+use super::user::QuotaArgs;
 use crate::output::{self, Format, or_dash};
 use crate::recovery::{self, BackupArgs, RecoverArgs, RestoreArgs};
 
@@ -23,7 +26,8 @@ The node ID of a removed member cannot be used again. Fails if the remaining mem
 no quorum. If the node still runs, the command first waits until other stores have its saves.";
 
 const RECOVERY_KEY_HELP: &str = "\
-The key never changes. Keep it secret, and outside of the cluster, for example in a password manager.
+Keep the key secret, and outside of the cluster, for example in a password manager. Only
+`regent cluster rotate-keys` changes it.
 
 Example:
   (umask 077; regent cluster recovery-key > recovery.key)";
@@ -41,12 +45,26 @@ pub(crate) enum Command {
     },
     /// Same as `status`.
     Members,
-    /// Create a join token for one new node, and print how to use it.
-    Add {
-        /// Lifetime of the token [default: 1h].
-        #[arg(long, value_name = "DURATION")]
-        expires_in: Option<HumanDuration>,
+    /// Create a join token for one new machine, and print how to use it.
+    Add(add::AddArgs),
+    /// Manage the names and the certificate under which browsers reach the cluster.
+    #[command(subcommand)]
+    BrowserAccess(browser_access::Command),
+    /// Print a link that opens the web console as an admin, once and within an hour.
+    ConsoleLink,
+    /// Show or replace the limits of users who have the role `user` and none of their own.
+    DefaultQuota {
+        #[command(flatten)]
+        quota: QuotaArgs,
+        /// Remove all default limits.
+        #[arg(long, conflicts_with = "QuotaArgs")]
+        none: bool,
     },
+    /// Print the certificate of the CA, for --ca-file.
+    Ca,
+    /// Replace the keys of the cluster, so that those on a removed machine are worthless.
+    #[command(after_help = keys::ROTATE_HELP)]
+    RotateKeys,
     /// Make a member a voter immediately.
     #[command(after_help = PROMOTE_HELP)]
     Promote {
@@ -106,7 +124,7 @@ pub(crate) enum Command {
     },
 }
 
-const COLUMNS: [&str; 11] = [
+const COLUMNS: [&str; 12] = [
     "ID",
     "ROLE",
     "VOTER",
@@ -118,6 +136,7 @@ const COLUMNS: [&str; 11] = [
     "DISK FREE",
     "HTTP",
     "PEER",
+    "MACHINE",
 ];
 
 fn row(m: &Member) -> Vec<String> {
@@ -134,6 +153,7 @@ fn row(m: &Member) -> Vec<String> {
         or_dash(disk(m).as_ref()),
         m.http.clone(),
         m.peer.clone(),
+        or_dash(m.name.as_ref()),
     ]
 }
 
@@ -154,20 +174,31 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         // Also works without a quorum.
         Command::Status { check: false } | Command::Members => show(&client.cluster().await?, format),
         Command::Status { check: true } => check(&client.cluster().await?, format),
-        Command::Add { expires_in } => add(client, expires_in, format).await,
+        Command::Add(args) => add::run(client, args, format).await,
+        Command::BrowserAccess(command) => browser_access::run(client, command, format).await,
+        Command::ConsoleLink => keys::print(format, "url", &keys::console_link(client).await?),
+        Command::Ca => {
+            let ca = client
+                .ca()
+                .await?
+                .context("the nodes of this cluster do not issue their own certificates")?;
+            keys::print(format, "certificate", &ca.certificate)
+        }
+        Command::RotateKeys => keys::rotate(client, format).await,
+        Command::DefaultQuota { quota, none } => {
+            let quota = Quota::from(quota);
+            if none || quota != Quota::default() {
+                client.set_default_quota(&quota).await?;
+            }
+            show_quota(&client.default_quota().await?, format)
+        }
         Command::Promote { id } => show(&client.promote_member(id).await?, format),
         Command::Remove { id, force: true } => show(&client.force_remove_member(id).await?, format),
         Command::Remove { id, force: false } => show(&remove(client, id).await?, format),
         Command::Transfer { to } => show(&client.transfer_leadership(to).await?, format),
         Command::GiveUpStore { id } => show(&client.give_up_store(&id).await?, format),
         Command::Unfreeze { .. } => show(&client.unfreeze().await?, format),
-        Command::RecoveryKey => {
-            let key = client.recovery_key().await?;
-            match format {
-                Format::Json | Format::Yaml => output::document(format, &key),
-                Format::Table | Format::Name => Ok(output::line(key.key)?),
-            }
-        }
+        Command::RecoveryKey => keys::print(format, "key", &client.recovery_key().await?.key),
         Command::Backup(args) => recovery::backup(client, args, format).await,
         Command::Restore(_) | Command::Recover(_) | Command::ReadStore(_) | Command::AdminToken { .. } => {
             unreachable!("handled without a cluster")
@@ -211,7 +242,7 @@ fn show_problem(problem: &ClusterProblem) -> anyhow::Result<()> {
 }
 
 /// Repeats the request until other stores have the saves of the node, and shows each new problem.
-async fn remove(client: &Client, id: NodeId) -> anyhow::Result<Cluster> {
+pub(crate) async fn remove(client: &Client, id: NodeId) -> anyhow::Result<Cluster> {
     let mut shown = Vec::new();
     loop {
         let cluster = client.remove_member(id).await?;
@@ -231,33 +262,15 @@ async fn remove(client: &Client, id: NodeId) -> anyhow::Result<Cluster> {
     }
 }
 
-async fn add(client: &Client, expires_in: Option<HumanDuration>, format: Format) -> anyhow::Result<()> {
-    let lifetime = expires_in.unwrap_or(JOIN_TOKEN_LIFETIME);
-    let token = CreateToken {
-        join: Some("node".to_owned()),
-        description: "regent cluster add".to_owned(),
-        expires_in: Some(lifetime),
-        ..CreateToken::default()
-    };
-    let token = client.create_token(&token).await?;
-    let cluster = client.cluster().await?;
-    let servers: Vec<String> = cluster.members.into_iter().map(|member| member.http).collect();
-    let (files, tls) = if servers.iter().any(|server| server.starts_with("https://")) {
-        (
-            ", and its certificate from `regent cert node`",
-            " --tls-cert node.pem --tls-key node.key --tls-ca ca.pem",
-        )
-    } else {
-        ("", "")
-    };
-    output::note(&format!(
-        "the token below admits one node within {lifetime}. Copy the token to the new machine as file `join`{files}, and \
-         run there:\n  \
-         regent server --node-id N --data DIR --http IP:PORT --peer IP:PORT{tls} --join {} --join-token-file join\n\
-         Choose a node ID that was never used in this cluster.",
-        servers.join(",")
-    ));
-    print_secret(format, &token)
+fn show_quota(quota: &Quota, format: Format) -> anyhow::Result<()> {
+    output::record(format, quota, &["SESSIONS", "CPU", "MEMORY", "DISK"], |quota| {
+        vec![
+            or_dash(quota.sessions.as_ref()),
+            or_dash(quota.cpu.as_ref()),
+            or_dash(quota.memory.as_ref()),
+            or_dash(quota.disk.as_ref()),
+        ]
+    })
 }
 
 fn tolerance(cluster: &Cluster) -> String {

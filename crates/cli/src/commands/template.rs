@@ -1,6 +1,6 @@
 //! `regent template`: templates, which define what sessions run.
 
-mod apply;
+pub(crate) mod apply;
 mod icons;
 
 use std::path::PathBuf;

@@ -9,7 +9,7 @@ use regent_types::{TokenId, UserName};
 use crate::output::{self, Format, or_dash};
 
 /// Default lifetime of a join token: one hour.
-pub(super) const JOIN_TOKEN_LIFETIME: HumanDuration = HumanDuration(60 * 60 * 1_000);
+pub(crate) const JOIN_TOKEN_LIFETIME: HumanDuration = HumanDuration(60 * 60 * 1_000);
 
 const CREATE_HELP: &str = "\
 A join token admits a single node or agent and is valid for 24h at most. The agent ID may end

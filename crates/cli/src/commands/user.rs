@@ -80,16 +80,16 @@ pub(crate) enum Command {
 /// Limits on all sessions of a user together.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct QuotaArgs {
-    /// Maximum number of sessions [default: 1000 for the role `user`, otherwise unlimited].
+    /// Maximum number of sessions [default: the default quota, or 1000; operators have no limit].
     #[arg(long, value_name = "N")]
     sessions: Option<u32>,
-    /// Maximum CPU of all sessions, such as 4 or 500m [default: unlimited].
+    /// Maximum CPU of all sessions, such as 4 or 500m [default: the default quota, or unlimited].
     #[arg(long)]
     cpu: Option<Cpu>,
-    /// Maximum memory of all sessions, such as 8Gi [default: unlimited].
+    /// Maximum memory of all sessions, such as 8Gi [default: the default quota, or unlimited].
     #[arg(long, value_name = "SIZE", value_parser = memory_size::parse)]
     memory: Option<Memory>,
-    /// Maximum disk space of all sessions and homes, such as 50Gi [default: unlimited].
+    /// Maximum disk space of all sessions and homes, such as 50Gi [default: the default quota, or unlimited].
     #[arg(long, value_name = "SIZE", value_parser = memory_size::parse)]
     disk: Option<Memory>,
 }

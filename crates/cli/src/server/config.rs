@@ -1,7 +1,7 @@
 //! Settings of `regent server`.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU32, NonZeroU64, NonZeroUsize};
 use std::path::PathBuf;
 
@@ -19,13 +19,14 @@ const HELP: &str = "\
 Each option can also be set by an environment variable or in the file of --config:
   --node-id 1    REGENT_NODE_ID=1    node-id = 1
 
+`regent init` and `regent join` write that file, and start the node with systemd.
+
 Example:
-  Start the first of three nodes, with the files that `regent cert cluster` created:
+  Start the first of three nodes without them, with the files that `regent ca` created:
 
   regent server --node-id 1 --data /var/lib/regent --http 10.0.0.1:8000 --peer 10.0.0.1:7000 \\
       --members 1=10.0.0.1:7000,2=10.0.0.2:7000,3=10.0.0.3:7000 \\
-      --cluster-secret-file cluster.secret --bootstrap-token-file admin.token \\
-      --tls-cert node.pem --tls-key node.key --tls-ca ca.pem";
+      --bootstrap-token-file admin.token --tls-ca ca.pem --tls-ca-key ca.key";
 
 /// Settings of `regent server`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, clap::Args)]
@@ -114,7 +115,8 @@ pub(crate) struct ServerConfig {
 
     /// URLs of nodes of the cluster to join, comma-separated.
     ///
-    /// Used only when this node starts for the first time.
+    /// Used only when this node starts for the first time. Not needed if the nodes issue their own certificates, because the
+    /// join token then has the URLs.
     #[arg(
         long,
         value_name = "URL,...",
@@ -209,6 +211,16 @@ pub(crate) struct ServerConfig {
     #[arg(long, value_name = "URL", help_heading = "Sessions in browsers")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) console_url: Option<String>,
+    /// Also listen on this address, at the port that `regent cluster browser-access` has set [default: disabled].
+    #[arg(long, value_name = "IP", help_heading = "Sessions in browsers")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) browser_address: Option<IpAddr>,
+    /// Program that sets the DNS records for `regent cluster browser-access set --acme`.
+    ///
+    /// Its arguments are `present` or `cleanup`, the name of a TXT record, and its value.
+    #[arg(long, value_name = "FILE", help_heading = "Sessions in browsers")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) dns_hook: Option<PathBuf>,
 
     /// Certificate of this node, from `regent cert`.
     ///
@@ -226,6 +238,18 @@ pub(crate) struct ServerConfig {
     #[arg(long, value_name = "FILE", help_heading = "TLS")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) tls_ca: Option<PathBuf>,
+    /// Private key of that CA. The node then issues and renews its own certificate.
+    ///
+    /// Replaces --tls-cert, --tls-key and --cluster-secret-file. Both files are read only at the first start.
+    #[arg(long, value_name = "FILE", help_heading = "TLS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) tls_ca_key: Option<PathBuf>,
+    /// Further host names and IP addresses for a certificate that the node issues, comma-separated.
+    ///
+    /// It always has the host of --advertise-http, and localhost.
+    #[arg(long, value_name = "HOST,...", help_heading = "TLS")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) tls_hosts: Option<String>,
     /// Require clients and agents to present a certificate of this CA.
     ///
     /// They still need an API token. Browsers open sessions without a certificate.
@@ -260,6 +284,10 @@ pub(crate) struct ServerConfig {
     #[arg(long, hide = true, value_name = "PID:STARTTIME")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) lifeline: Option<String>,
+    /// True if the node has the key of the CA, or gets it when it joins. Found out at the start.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(crate) issues_certificate: bool,
 }
 
 impl Settings for ServerConfig {
@@ -269,7 +297,8 @@ impl Settings for ServerConfig {
 impl ServerConfig {
     /// Returns the URL of this node for clients and agents.
     pub(crate) fn advertised_http(&self, listen: SocketAddr) -> Result<String, UsageError> {
-        let scheme = if self.tls_cert.is_some() { "https" } else { "http" };
+        let has_tls = self.tls_cert.is_some() || self.issues_certificate;
+        let scheme = if has_tls { "https" } else { "http" };
         let configured = self.advertise_http.clone();
         let url = configured.unwrap_or_else(|| format!("{scheme}://{listen}"));
         advertise::check(

@@ -1,19 +1,24 @@
 //! Joins a new node to an existing cluster.
 //!
 //! At its first start the node exchanges a join token for the cluster secret and stores the secret in its data directory.
-//! Later starts find it there and do not contact the cluster.
+//! Later starts find it there and do not contact the cluster. If the nodes issue their own certificates, it gets their keyring
+//! instead.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use regent_client::Client;
-use regent_server::Joining;
+use regent_linux::files;
+use regent_server::{Joining, key_files};
+use regent_types::cluster::JoinResponse;
 
 use super::config::ServerConfig;
+use super::first_start::ADMISSION;
 use super::tls;
 use crate::cluster_client::with_tls_hint;
 use crate::global_options::trust;
+use crate::join_token::JoinToken;
 use crate::secrets;
 use crate::settings::required;
 use crate::usage_error::UsageError;
@@ -86,6 +91,75 @@ pub(crate) async fn run(config: &ServerConfig) -> anyhow::Result<Option<PathBuf>
     }
     joining.close().await;
     Ok(Some(secret_file))
+}
+
+/// Completes the join of a node that issues its own certificate. Does nothing for the first members, and at later starts.
+pub(super) async fn with_keyring(config: &ServerConfig) -> anyhow::Result<()> {
+    let node = required(config.node_id, "node-id")?;
+    let data = required(config.data.as_deref(), "data")?;
+    secrets::check_folder(data)?;
+    let file = data.join(ADMISSION);
+    let left_by_join: Option<JoinResponse> =
+        files::read_json(&file).with_context(|| format!("cannot read {}", file.display()))?;
+    if config.members.is_some() {
+        anyhow::ensure!(
+            config.join_token_file.is_none() && config.join.is_none(),
+            UsageError(
+                "members creates a cluster, and join-token-file joins one: remove one of them".to_owned()
+            )
+        );
+        return Ok(());
+    }
+    // Without this check, a node whose log is lost would create a second cluster with the same keys.
+    if left_by_join.is_none() && config.join_token_file.is_none() {
+        anyhow::ensure!(
+            regent_server::has_log(data) || super::first_start::is_pending(data),
+            UsageError(format!(
+                "{} has no log: set --members or --join-token-file, or see `regent join --help`",
+                data.display()
+            ))
+        );
+        return Ok(());
+    }
+
+    let mut joining = Joining::open(data, node)
+        .await
+        .with_context(|| format!("node {node} cannot join"))?;
+    if joining.cluster().is_none() {
+        let joined = match left_by_join {
+            Some(joined) => joined,
+            None => request_keyring(config, &joining)
+                .await
+                .with_context(|| format!("node {node} was not admitted to the cluster"))?,
+        };
+        key_files::write_keyring(
+            data,
+            joined.keyring.as_ref().context("the cluster has sent no keys")?,
+        )?;
+        joining.admitted(&joined).await?;
+    }
+    joining.close().await;
+    // Before the node votes: with this file, an empty log could take the place of one with votes.
+    files::remove_synced(&file)?;
+    Ok(())
+}
+
+async fn request_keyring(config: &ServerConfig, joining: &Joining) -> anyhow::Result<JoinResponse> {
+    // Report all configuration errors before the join token is used.
+    tls::hosts(config)?;
+    let http = config.advertised_http(required(config.http, "http")?)?;
+    let peer = config.advertised_peer(required(config.peer, "peer")?)?;
+    let mut token: JoinToken =
+        secrets::read(required(config.join_token_file.as_deref(), "join-token-file")?)?.parse()?;
+    if let Some(servers) = &config.join {
+        token.urls = crate::global_options::parse_urls(servers)?;
+    }
+    let cluster = token.verify_cluster().await?;
+    Ok(cluster
+        .client
+        .with_timeout(JOIN_TIMEOUT)
+        .join(&joining.request(&peer, &http))
+        .await?)
 }
 
 /// Returns whether traffic to this URL is encrypted or stays on this machine.

@@ -4,13 +4,109 @@
 
 use std::sync::Arc;
 
-use regent_server::{Credentials, Files, HttpClientAuth, HttpFiles};
+use anyhow::Context as _;
+use regent_server::{Credentials, Files, HttpClientAuth, HttpFiles, has_log, key_files};
+use regent_tls::OwnIssuer;
 use regent_types::NodeId;
+use regent_types::keys::Keyring;
 
 use super::config::ServerConfig;
+use crate::certificates::authority::{check_host, read_with_key};
+use crate::join_token::JoinToken;
+use crate::secrets;
+use crate::settings::required;
 use crate::usage_error::UsageError;
 
-/// Loads the certificates, or returns `None` if the node may run without TLS.
+/// Returns true if the node has the key of the CA, or gets it when it joins. Rejects the settings that then have no effect.
+pub(super) fn issues_certificate(config: &ServerConfig) -> Result<bool, UsageError> {
+    let has_keyring = config
+        .data
+        .as_ref()
+        .is_some_and(|data| data.join(key_files::KEYRING).exists());
+    let gets_keyring = match config.join_token_file.as_deref() {
+        Some(file) if file.is_file() => secrets::read(file).is_ok_and(|text| JoinToken::has_prefix(&text)),
+        // A pipe can be read only once, and a missing file is reported later. Only such a token needs no --join.
+        Some(_) => config.join.is_none() && config.tls_cert.is_none() && config.members.is_none(),
+        None => false,
+    };
+    if config.tls_ca_key.is_none() && !has_keyring && !gets_keyring {
+        return match config.tls_hosts {
+            Some(_) => Err(UsageError(
+                "--tls-hosts has no effect without --tls-ca-key: remove it".to_owned(),
+            )),
+            None => Ok(false),
+        };
+    }
+    let others = [
+        ("--tls-cert", config.tls_cert.is_some()),
+        ("--tls-key", config.tls_key.is_some()),
+        ("--cluster-secret-file", config.cluster_secret_file.is_some()),
+        ("--tls-require-client-cert", config.tls_require_client_cert),
+        ("--plaintext", config.plaintext),
+    ];
+    match others.into_iter().find(|(_, is_set)| *is_set) {
+        Some((flag, _)) => Err(UsageError(format!(
+            "the nodes of this cluster issue their own certificates: remove {flag}"
+        ))),
+        None => Ok(true),
+    }
+}
+
+/// Issues the certificate of the node. The first start copies the CA of --tls-ca-key into the data directory.
+pub(super) fn issue(config: &ServerConfig, node: NodeId) -> anyhow::Result<Arc<Credentials>> {
+    let data = required(config.data.as_deref(), "data")?;
+    let file = data.join(key_files::KEYRING);
+    let stored = key_files::read_keyring(data)
+        .with_context(|| format!("cannot read {}; copy that file from another node", file.display()))?;
+    let keyring = match &stored {
+        Some(stored) if has_log(data) || config.tls_ca_key.is_none() => stored.clone(),
+        Some(_) | None => {
+            let certificate = required(config.tls_ca.as_deref(), "tls-ca")?;
+            Keyring::new(read_with_key(
+                certificate,
+                required(config.tls_ca_key.as_deref(), "tls-ca-key")?,
+            )?)
+        }
+    };
+    let issuer = OwnIssuer {
+        keyring: Arc::new(keyring.clone()),
+        file,
+        hosts: hosts(config)?,
+    };
+    let credentials = Credentials::issue(issuer, node, http_files(config)?);
+    let credentials =
+        credentials.context("the node cannot issue its certificate; check the CA, its key and the clock")?;
+
+    if stored.as_ref() != Some(&keyring) || !data.join(key_files::CA).exists() {
+        secrets::create_folder(data)?;
+        key_files::write_keyring(data, &keyring)
+            .with_context(|| format!("cannot write to {}", data.display()))?;
+    }
+    Ok(Arc::new(credentials))
+}
+
+/// Returns the names for the certificate that the node issues.
+pub(super) fn hosts(config: &ServerConfig) -> anyhow::Result<Vec<String>> {
+    let url = regent_client::parse_server(&config.advertised_http(required(config.http, "http")?)?)?;
+    let mut hosts = vec![
+        url.host_str()
+            .unwrap_or_default()
+            .trim_matches(['[', ']'])
+            .to_owned(),
+    ];
+    let further = config
+        .tls_hosts
+        .iter()
+        .flat_map(|list| list.split(','))
+        .map(str::trim);
+    hosts.extend(further.filter(|host| !host.is_empty()).map(str::to_owned));
+    for host in &hosts {
+        check_host(host).map_err(UsageError)?;
+    }
+    Ok(hosts)
+}
+
+/// Loads the certificates from files, or returns `None` if the node may run without TLS.
 pub(crate) fn load(config: &ServerConfig, node: NodeId) -> Result<Option<Arc<Credentials>>, UsageError> {
     let http = http_files(config)?;
     let files = match (&config.tls_cert, &config.tls_key, &config.tls_ca) {

@@ -69,6 +69,14 @@ impl JoiningFolder {
         self.record.incarnation.0
     }
 
+    /// Gives the folder the id under which the cluster has admitted it, before [`JoiningFolder::settle`].
+    ///
+    /// That id must come from a file in this folder that is deleted before the node first votes. Otherwise an empty folder could
+    /// take the place of one with votes.
+    pub fn set_incarnation(&mut self, incarnation: [u8; 16]) {
+        self.record.incarnation = Incarnation(incarnation);
+    }
+
     /// Stores the cluster that admitted this node and the revision of the admission. `members` must include
     /// this node.
     ///

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use openraft::storage::RaftLogStorage;
 use regent_state::record::RecoveryKey;
 use regent_state::{RestorePlan, State};
+use regent_types::keys::Keyring;
 use regent_types::{ClusterId, NodeId, Revision, TokenId};
 
 use super::error::{OfflineError, failed};
@@ -75,6 +76,8 @@ pub struct RestoredCluster {
     /// Time until which no lease is granted, in milliseconds since the Unix epoch; `None` if leases can be
     /// granted immediately.
     pub no_lease_before: Option<u64>,
+    /// The CA, if the nodes issue their own certificates. The new node needs it before it can start.
+    pub keyring: Option<Keyring>,
 }
 
 /// Returns an error if the folder is not empty.
@@ -155,6 +158,7 @@ pub(super) async fn create(
         revision: restored.revision,
         no_lease_before: restored.no_lease_before.map(|at| at.0),
         content: BackupInfo::of(&state),
+        keyring: state.keyring().cloned(),
     })
 }
 

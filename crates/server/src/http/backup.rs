@@ -87,7 +87,7 @@ pub(super) async fn recovery_key(
     Ok(response::json(
         StatusCode::OK,
         view.revision,
-        &RecoveryKey { key: key.0.clone() },
+        &RecoveryKey { key: key.to_text() },
     ))
 }
 

@@ -174,6 +174,7 @@ fn describe(app: &AppState, view: &View, problems: Vec<ClusterProblem>) -> Clust
             .map(|member| (node_info(member.id), member))
             .map(|(info, member)| Member {
                 id: member.id,
+                name: view.state.member(&member.id).and_then(|known| known.name.clone()),
                 role: member.role.as_str().to_owned(),
                 voter: member.voter,
                 since: view.state.member(&member.id).map(|known| known.since.into()),

@@ -130,7 +130,7 @@ pub(super) async fn begin_job(Name(agent): Name<AgentId>, request: WriteRequest)
     let job_in = |state: &regent_state::State| state.home_job(&state.saved_home(home)?, &agent, periodic);
     let mut view = request.app.read().await?;
     if job_in(&view.state).is_some() {
-        let keys = ConnectionKeys::new(&request.app.options().secret);
+        let keys = ConnectionKeys::new(&request.app.options().signing_secret());
         let leading = view.state.agent(&agent).and_then(|agent| agent.leading());
         if !leading.is_some_and(|connection| keys.accepts(&agent, connection.epoch, &key)) {
             return Err(ApiError::forbidden(format!(

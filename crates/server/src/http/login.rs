@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{Request, StatusCode};
+use axum::http::{HeaderMap, Request, StatusCode};
 use axum::response::Response;
 use regent_state::operation::CreateToken;
-use regent_state::record::{self, Subject, TokenFields};
+use regent_state::record::{self, JoinScope, Subject, TokenFields};
 use regent_state::{Operation, Rejection};
 use regent_types::auth as api;
 use regent_types::{Code, UserName};
@@ -19,7 +19,7 @@ use crate::api::openapi::{LoginProblems, ReadProblems, WriteProblems};
 use crate::api::query::{NoQuery, Query, Read};
 use crate::api::response;
 use crate::app::AppState;
-use crate::auth::caller::require_initialised;
+use crate::auth::caller::{bearer_token, require_initialised};
 use crate::auth::login_limiter::LOGIN_LIMITER;
 use crate::auth::passwords;
 use crate::ids;
@@ -106,6 +106,47 @@ pub(super) async fn login(
 /// Returns the same error for every reason, so that callers cannot find out which users exist.
 fn wrong_credentials() -> ApiError {
     ApiError::new(Code::Unauthenticated, "wrong user name or password")
+}
+
+/// Log in with a link
+///
+/// Exchanges a join token with the scope `console`, sent as the bearer token, for a login of an admin that is valid for one day.
+/// It works once.
+#[utoipa::path(post, path = "/api/v1/auth/link", tag = "auth", operation_id = "logInWithLink",
+    responses((status = 200, description = "The login succeeded", body = api::LoginResponse), WriteProblems))]
+pub(super) async fn redeem_link(
+    Query(NoQuery {}): Query<NoQuery>,
+    State(app): State<AppState>,
+    headers: HeaderMap,
+) -> Result<Response> {
+    let invalid = || {
+        let detail = "this link was used or has expired; `regent cluster console-link` prints another one";
+        ApiError::new(Code::Unauthenticated, detail)
+    };
+    let link = ids::secret_hash(&bearer_token(&headers)?);
+    // Anonymous callers must not be able to fill the log.
+    let view = app.read().await?;
+    let Some((_, JoinScope::Console)) = view.state.join_token(&link, app.node().cluster_now()) else {
+        return Err(invalid());
+    };
+    let (secret, hash) = ids::secret();
+    let operation = Operation::RedeemLink {
+        link,
+        id: ids::token_id(),
+        hash,
+        ttl_ms: LOGIN_TTL_MS,
+    };
+    let done = Committed::from_proposal(app.propose_own(operation).await?).map_err(|_| invalid())?;
+    let token = done.record::<record::ApiToken>()?;
+    let Subject::User(name) = &token.subject else {
+        return Err(done.unexpected());
+    };
+    let body = api::LoginResponse {
+        token: secret,
+        expires_at: token.created_at.plus(LOGIN_TTL_MS).into(),
+        user: users::view(view.state.user(name).ok_or_else(invalid)?),
+    };
+    Ok(response::json(StatusCode::OK, done.revision, &body))
 }
 
 /// Log out

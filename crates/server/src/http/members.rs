@@ -7,6 +7,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{Request, StatusCode};
 use axum::response::Response;
+use regent_raft::View;
 use regent_state::operation::{AdmitMember, AuditedRequest};
 use regent_state::record::{self, Subject};
 use regent_state::{Caller, Operation, Permission, Request as Proposal};
@@ -63,25 +64,11 @@ pub(super) async fn join(
             "a join token is required; an admin can create one with `regent cluster add`",
         ));
     }
-    // The response must list all members.
-    let status = app.node().status();
-    if let Some(unknown) = status
-        .members
-        .iter()
-        .find(|member| view.state.member(&member.id).is_none())
-    {
-        let detail = format!("node {} is not in the member table yet; try again", unknown.id);
-        return Err(ApiError::new(Code::NoLeader, detail));
-    }
+    require_complete_table(&app, &view)?;
     let body: Join = body::read_anonymous(&app.options().trusted_proxies, request).await?;
     let operation = Operation::AdmitMember(AdmitMember {
         id: node_id(body.node_id)?,
-        incarnation: folder_name::read(&body.incarnation).ok_or_else(|| {
-            ApiError::field(
-                "incarnation",
-                "must be the name of the data directory, which has 32 hexadecimal digits",
-            )
-        })?,
+        incarnation: incarnation(&body.incarnation)?,
         peer: address("peer", &body.peer)?,
         http: address("http", &body.http)?,
         token: Some(hash),
@@ -99,6 +86,29 @@ pub(super) async fn join(
         .node()
         .wait_for(done.revision, Instant::now() + REQUEST_DEADLINE)
         .await?;
+    Ok(response::json(
+        StatusCode::CREATED,
+        done.revision,
+        &admission(&app, &view, member)?,
+    ))
+}
+
+/// Fails in the first second of a cluster, when the response to a new node would lack members.
+pub(super) fn require_complete_table(app: &AppState, view: &View) -> Result<()> {
+    let status = app.node().status();
+    if let Some(unknown) = status
+        .members
+        .iter()
+        .find(|member| view.state.member(&member.id).is_none())
+    {
+        let detail = format!("node {} is not in the member table yet; try again", unknown.id);
+        return Err(ApiError::new(Code::NoLeader, detail));
+    }
+    Ok(())
+}
+
+/// Returns everything that a new member needs for its first start, including the keys.
+pub(super) fn admission(app: &AppState, view: &View, member: &record::Member) -> Result<JoinResponse> {
     let known = view.state.members().values().filter(|member| member.is_live());
     let members = known.map(|member| JoinedMember {
         id: member.id,
@@ -107,14 +117,18 @@ pub(super) async fn join(
         http: member.http.clone(),
     });
     let cluster_id = view.state.cluster_id().cloned();
-    let joined = JoinResponse {
+    Ok(JoinResponse {
         cluster_id: cluster_id
             .ok_or_else(|| ApiError::new(Code::NoLeader, "the cluster is not initialised yet"))?,
         revision: member.changed,
         members: members.collect(),
         cluster_secret: String::from_utf8_lossy(&app.options().secret).into_owned(),
-    };
-    Ok(response::json(StatusCode::CREATED, done.revision, &joined))
+        // The log may have a rotation that this node has not followed yet. That one does not wait for the new member.
+        keyring: app
+            .options()
+            .keyring()
+            .map(|own| view.state.keyring().unwrap_or(&own).clone()),
+    })
 }
 
 /// Query of `DELETE /cluster/members/{id}`.
@@ -231,7 +245,16 @@ fn node_id(id: NodeId) -> Result<NodeId> {
     Ok(id)
 }
 
-fn address(field: &str, text: &str) -> Result<String> {
+pub(super) fn incarnation(text: &str) -> Result<[u8; 16]> {
+    folder_name::read(text).ok_or_else(|| {
+        ApiError::field(
+            "incarnation",
+            "must be the name of the data directory, which has 32 hexadecimal digits",
+        )
+    })
+}
+
+pub(super) fn address(field: &str, text: &str) -> Result<String> {
     let is_printable =
         !text.is_empty() && text.len() <= MAX_ADDRESS && text.bytes().all(|byte| byte.is_ascii_graphic());
     let is_well_formed = match field {

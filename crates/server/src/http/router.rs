@@ -16,13 +16,13 @@ use super::routes;
 use super::{console, lease_path};
 use crate::api::error::{ApiError, Result, no_route};
 use crate::app::AppState;
-use crate::streams::browser::BrowserAccess;
+use crate::streams::browser::SessionPages;
 
 /// Answers all HTTP requests of a node.
 pub(crate) struct HttpService {
     app: AppState,
     router: Router,
-    browser: Option<BrowserAccess>,
+    browser: SessionPages,
 }
 
 impl HttpService {
@@ -37,7 +37,7 @@ impl HttpService {
             .method_not_allowed_fallback(no_method)
             .layer(from_fn_with_state(observer, observe))
             .with_state(app.clone());
-        let browser = BrowserAccess::new(&app);
+        let browser = SessionPages::new(&app);
         Self { app, router, browser }
     }
 
@@ -48,10 +48,7 @@ impl HttpService {
             self.router.clone().call(request).map(IntoResponse::into_response)
         };
         let api = |request| console::allow_other_members(&self.app, request, route);
-        match &self.browser {
-            Some(browser) => browser.dispatch(request, api).await,
-            None => api(request).await,
-        }
+        self.browser.dispatch(request, api).await
     }
 }
 

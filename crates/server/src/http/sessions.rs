@@ -553,7 +553,7 @@ fn with_url(app: &AppState, record: &record::Session, mut shown: api::Session) -
         app_protocol: port.app_protocol,
     });
     shown.ports = ports.collect();
-    let domain = app.options().session_domain.as_ref();
+    let domain = app.browsers().session_domain();
     shown.status.url = if serves && has_pages && !record.state.is_final() {
         domain.map(|domain| domain.url(&record.name, None))
     } else {

@@ -214,15 +214,12 @@ async fn by_name(app: &AppState, name: &ProviderName) -> Result<Arc<Provider>> {
 /// Returns the provider if it may return browsers to this origin.
 async fn for_console(app: &AppState, name: &ProviderName, origin: &str) -> Result<Arc<Provider>> {
     let provider = by_name(app, name).await?;
-    let public = app
-        .options()
-        .console_url
-        .as_deref()
-        .map(|url| url.trim_end_matches('/'));
+    let public = app.browsers().console_url();
+    let public = public.as_deref().map(|url| url.trim_end_matches('/'));
     if public == Some(origin) || console::is_member(app, origin) {
         return Ok(provider);
     }
-    let message = "must be the URL of a member or --console-url; open the console there";
+    let message = "must be the URL of a member, or the --console-url of the node or the cluster; open the console there";
     Err(ApiError::field("origin", message))
 }
 

@@ -10,7 +10,7 @@ use regent_state::operation::CreateToken;
 use regent_state::record::{self, JoinScope, Subject, TokenFields};
 use regent_state::{Operation, Permission, State};
 use regent_types::auth as api;
-use regent_types::{Revision, Time, TokenId, UserName};
+use regent_types::{AgentId, Revision, Time, TokenId, UserName};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -130,7 +130,11 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
 }
 
 fn join_scope(text: &str) -> Result<JoinScope> {
+    let machine = |name: &str| AgentId::new(name).map_err(|error| ApiError::field("join", error.to_string()));
     match text.split_once(':') {
+        None if text == "console" => Ok(JoinScope::Console),
+        Some(("node-replacing", name)) => machine(name).map(JoinScope::ReplacingNode),
+        Some(("agent-replacing", name)) => machine(name).map(JoinScope::ReplacingAgent),
         None if text == "node" => Ok(JoinScope::Node),
         Some(("agent", pattern)) => Ok(JoinScope::Agent(pattern.to_owned())),
         _ => Err(ApiError::field(

@@ -14,7 +14,7 @@ use regent_types::{Cpu, Memory, Principal, UserName};
 use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::paging::{Keys, PageQuery};
-use crate::api::query::{Name, NoQuery, Query};
+use crate::api::query::{Name, NoQuery, Query, Read};
 use crate::api::{response, validate};
 use crate::auth::login_limiter::LOGIN_LIMITER;
 use crate::auth::passwords;
@@ -145,6 +145,38 @@ pub(super) async fn set_password(
     Ok(response::no_content(done.revision))
 }
 
+/// Get the default quota
+///
+/// Requires the role admin.
+#[utoipa::path(get, path = "/api/v1/cluster/default-quota", tag = "users", operation_id = "getDefaultQuota",
+    params(Read),
+    responses((status = 200, description = "The quota", body = api::Quota), ReadProblems))]
+pub(super) async fn get_default_quota(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {
+    let snapshot = request.view(read).await?;
+    snapshot.authorize(Permission::ManageCluster)?;
+    Ok(response::json(
+        StatusCode::OK,
+        snapshot.revision(),
+        &view_quota(snapshot.state().default_quota()),
+    ))
+}
+
+/// Set the default quota
+///
+/// Its limits apply to each user with the role `user` whose own quota lacks them. Running sessions continue. Requires the role
+/// admin.
+#[utoipa::path(put, path = "/api/v1/cluster/default-quota", tag = "users", operation_id = "setDefaultQuota",
+    request_body = api::Quota,
+    responses((status = 204, description = "The quota was set"), WriteProblems))]
+pub(super) async fn set_default_quota(
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let quota = validate::quota("", &request.json::<api::Quota>()?)?;
+    let done = request.propose(Operation::SetDefaultQuota(quota)).await?;
+    Ok(response::no_content(done.revision))
+}
+
 /// Set a user's quota
 ///
 /// Limits the resources of all the user's sessions together. A missing field means no limit. Requires the role
@@ -232,20 +264,25 @@ pub(super) fn view(record: &record::User) -> api::User {
             .filter(|max| *max != Role::Admin)
             .map(|max| max.as_str().to_owned()),
         display_name: account.and_then(|account| account.display_name.clone()),
-        quota: api::Quota {
-            sessions: record.quota.sessions,
-            cpu: record.quota.cpu.map(Cpu),
-            memory: record.quota.memory.map(Memory),
-            disk: record.quota.disk.map(Memory),
-        },
+        quota: view_quota(record.quota),
         used: allocated(record.used),
         created_at: record.created_at.into(),
     }
 }
 
-/// Adds the disk space that counts against a quota, which is in no record.
+fn view_quota(quota: record::Quota) -> api::Quota {
+    api::Quota {
+        sessions: quota.sessions,
+        cpu: quota.cpu.map(Cpu),
+        memory: quota.memory.map(Memory),
+        disk: quota.disk.map(Memory),
+    }
+}
+
+/// Adds the default quota and the disk space that counts against a quota, which are not in the user's record.
 pub(super) fn view_with_disk(state: &regent_state::State, user: &record::User) -> api::User {
     let mut shown = view(user);
+    shown.quota = view_quota(state.quota_of(user));
     shown.used.disk = shown.quota.disk.map(|_| Memory::rounded(state.disk_of(user)));
     shown
 }

@@ -46,14 +46,19 @@ pub(crate) trait Accept: Send {
     ) -> impl Future<Output = Option<Accepted>> + Send + 'static + use<Self>;
 }
 
+/// Returns the next connection of a TCP port.
+pub(super) async fn accept_tcp(port: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
+    let (stream, from) = TcpListener::accept(port).await?;
+    // Responses and frames are small, and clients wait for them.
+    let _ = stream.set_nodelay(true);
+    Ok((stream, from))
+}
+
 impl Accept for TcpListener {
     type Raw = TcpStream;
 
     async fn next(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
-        let (stream, from) = TcpListener::accept(self).await?;
-        // Responses and frames are small, and clients wait for them.
-        let _ = stream.set_nodelay(true);
-        Ok((stream, from))
+        accept_tcp(self).await
     }
 
     fn handshake(

@@ -1,4 +1,4 @@
-//! The HTTP port with TLS.
+//! The HTTP port with TLS, and the port for browsers. Both serve the same requests, and share their limits.
 //!
 //! The host name that a client requests (SNI) selects the certificate, and whether the client needs one, too: browsers need
 //! none for the pages of sessions.
@@ -21,8 +21,8 @@ use tokio_rustls::rustls::server::Acceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-use super::accept::{Accept, Accepted};
-use crate::session_domain::SessionDomain;
+use super::accept::{Accept, Accepted, accept_tcp};
+use crate::browser_access::BrowserEndpoint;
 
 /// Covers two messages in each direction over a very slow link.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,31 +37,26 @@ pub(crate) struct TlsPort {
     policy: HandshakePolicy,
 }
 
+/// The port at which a connection has arrived.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PortKind {
+    Http,
+    Browser,
+}
+
 /// Selects the TLS configuration of each connection.
 #[derive(Clone)]
 struct HandshakePolicy {
     credentials: Arc<Credentials>,
-    sessions: Option<SessionDomain>,
+    browsers: BrowserEndpoint,
 }
 
 impl TlsPort {
     /// Each connection uses the certificates that are current when it is accepted.
-    pub(crate) fn new(
-        port: TcpListener,
-        credentials: Arc<Credentials>,
-        sessions: Option<SessionDomain>,
-    ) -> Self {
-        if let Some(name) = sessions.as_ref().map(SessionDomain::wildcard)
-            && credentials.http_certificate_covers(&name) == Some(false)
-        {
-            tracing::warn!(
-                name,
-                "the certificate for browsers lacks the name of the sessions; browsers will reject their pages"
-            );
-        }
+    pub(crate) fn new(port: TcpListener, credentials: Arc<Credentials>, browsers: BrowserEndpoint) -> Self {
         let policy = HandshakePolicy {
             credentials,
-            sessions,
+            browsers,
         };
         Self { port, policy }
     }
@@ -70,35 +65,50 @@ impl TlsPort {
 impl HandshakePolicy {
     /// Returns the configuration for a client that requests this host name, and whether the client may only open sessions
     /// because it needs no certificate.
-    fn config(&self, host: Option<&str>) -> (Arc<ServerConfig>, bool) {
+    fn config(&self, host: Option<&str>, port: PortKind) -> (Arc<ServerConfig>, bool) {
         let required = self.credentials.http_clients();
         let is_session = host
-            .zip(self.sessions.as_ref())
+            .zip(self.browsers.session_domain())
             .is_some_and(|(host, sessions)| sessions.contains(host));
         let clients = if is_session {
             HttpClientAuth::Disabled
         } else {
             required
         };
-        (self.credentials.http(clients), clients != required)
+        let config = if port == PortKind::Browser && clients == HttpClientAuth::Disabled {
+            self.credentials.browser_port()
+        } else {
+            self.credentials.http(clients)
+        };
+        (config, clients != required)
     }
 }
 
 impl Accept for TlsPort {
-    type Raw = TcpStream;
+    type Raw = (TcpStream, PortKind);
 
-    async fn next(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
-        self.port.next().await
+    async fn next(&mut self) -> io::Result<(Self::Raw, SocketAddr)> {
+        let mut browser_port = self.policy.browsers.port();
+        loop {
+            let current = browser_port.borrow_and_update().clone();
+            let of_browser = async { Some(accept_tcp(current.as_ref()?).await) };
+            let (accepted, kind) = tokio::select! {
+                accepted = accept_tcp(&self.port) => (accepted, PortKind::Http),
+                Some(accepted) = of_browser => (accepted, PortKind::Browser),
+                Ok(()) = browser_port.changed() => continue,
+            };
+            return accepted.map(|(stream, from)| ((stream, kind), from));
+        }
     }
 
     fn handshake(
         &self,
-        raw: TcpStream,
+        (raw, port): Self::Raw,
         from: SocketAddr,
     ) -> impl Future<Output = Option<Accepted>> + Send + use<> {
         let policy = self.policy.clone();
         async move {
-            let (kind, reason) = match timeout(HANDSHAKE_TIMEOUT, accept_tls(&policy, raw)).await {
+            let (kind, reason) = match timeout(HANDSHAKE_TIMEOUT, accept_tls(&policy, raw, port)).await {
                 Ok(Ok(Some((stream, sessions_only)))) => {
                     let stream = Either::Right(Either::Left(stream));
                     return Some(Accepted {
@@ -125,6 +135,7 @@ impl Accept for TlsPort {
 async fn accept_tls(
     policy: &HandshakePolicy,
     mut raw: TcpStream,
+    port: PortKind,
 ) -> io::Result<Option<(TlsStream<TcpStream>, bool)>> {
     let mut first = [0];
     if raw.peek(&mut first).await? == 1 && first[0] != TLS_HANDSHAKE {
@@ -132,7 +143,7 @@ async fn accept_tls(
         return Ok(None);
     }
     let started = LazyConfigAcceptor::new(Acceptor::default(), raw).await?;
-    let (config, sessions_only) = policy.config(started.client_hello().server_name());
+    let (config, sessions_only) = policy.config(started.client_hello().server_name(), port);
     let stream = started.into_stream(config).await?;
     Ok(Some((stream, sessions_only)))
 }

@@ -46,7 +46,9 @@ async fn initialise(cluster: &ClusterHandle, options: &Options) {
         if node.leadership().borrow().leader.is_none() {
             continue;
         }
-        if options.bootstrap_token.is_none() && options.admin_password.is_none() {
+        // The node of `regent init` creates a token for root. One of several must wait, because another may have credentials.
+        let has_root_login = options.keyring().is_some() && options.members.len() == 1;
+        if options.bootstrap_token.is_none() && options.admin_password.is_none() && !has_root_login {
             if last_warning.elapsed() >= WARNING_INTERVAL {
                 last_warning = Instant::now();
                 tracing::warn!(

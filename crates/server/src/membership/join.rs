@@ -65,7 +65,11 @@ impl Joining {
                 http: member.http.clone(),
             })
         });
-        let members = members.collect::<Result<_, JoinError>>()?;
+        let members: Vec<MemberInfo> = members.collect::<Result<_, JoinError>>()?;
+        // `regent join` chooses the name before the directory has a log, and leaves the response in that directory.
+        let own = members.iter().find(|member| member.id == self.node);
+        self.folder
+            .set_incarnation(own.ok_or(JoinError::InvalidResponse(self.node))?.incarnation);
         Ok(self
             .folder
             .settle(&joined.cluster_id, joined.revision, members)

@@ -53,7 +53,8 @@ macro_rules! codes {
 
 codes! {
     NoQuorum, "no_quorum", "cluster", Error, ELECTION,
-        "start the missing nodes or repair the network; if their data is lost for good, see `regent cluster recover --help`";
+        "start the missing nodes or repair the network; if their data is lost for good, see `regent cluster recover --help`; \
+         if they still serve, they may have removed this node";
     NoLeader, "no_leader", "cluster", Error, ELECTION,
         "check that the peer ports of all nodes are reachable in both directions, and read the logs of the nodes";
     StatesDiffer, "states_differ", "cluster", Error, NONE,
@@ -71,7 +72,8 @@ codes! {
         "run `regent cluster recovery-key` as an admin, and keep its output outside of the cluster";
     NodeUnreachable, "node_unreachable", "node", Error, RESTART,
         "start the node and read its log, or repair its network or its `--advertise-peer`; if its machine or its data is lost, \
-         run `regent cluster remove {id}`, and add another node with `regent cluster add`";
+         run `regent cluster remove {id}`, and add another node with `regent cluster add`; for a machine with a name, `regent \
+         cluster add --replace NAME` does both";
     NodeNotServing, "node_not_serving", "node", Error, RESTART,
         "read the log of the node, and check that the peer ports of all nodes are reachable in both directions";
     NodeLagging, "node_lagging", "node", Error, RESTART,
@@ -99,6 +101,19 @@ codes! {
         "replace the file by a new certificate; the node loads it without a restart";
     CertificateUnusable, "certificate_unusable", "node", Error, RESTART,
         "correct the files; the node loads them without a restart";
+    KeysNotStored, "keys_not_stored", "node", Error, RESTART,
+        "make the data folder of the node writable, or free some space there; check its clock";
+    RotationUnfinished, "rotation_unfinished", "node", Error, RESTART,
+        "start or repair the node; if it is lost, replace it or run `regent cluster remove {id}`";
+    BrowserPortFailing, "browser_port_failing", "node", Error, RESTART,
+        "stop the program that has the port, or let the node open it (`AmbientCapabilities=CAP_NET_BIND_SERVICE`)";
+    DnsHookMissing, "dns_hook_missing", "node", Error, NONE,
+        "install the program on every node, because the leader runs it; the user of the node must be able to execute it";
+    CertificateOrderFailing, "certificate_order_failing", "cluster", Error, NONE,
+        "remove the cause that the message names; the cluster retries within 6 hours, or at once if you repeat `regent cluster \
+         browser-access set`";
+    BrowserCertificateExpiring, "browser_certificate_expiring", "cluster", Error, RESTART,
+        "run `regent cluster browser-access set` with a new certificate, or with --acme";
     BackupFailing, "backup_failing", "node", Error, NONE,
         "make the folder of `--backup-dir` writable, or free some space there";
     AuditLogFailing, "audit_log_failing", "node", Error, RESTART,

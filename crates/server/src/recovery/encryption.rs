@@ -9,7 +9,7 @@ use age::pq::{Identity, Recipient};
 use age::secrecy::ExposeSecret as _;
 use age::{DecryptError, Decryptor, Encryptor};
 use regent_raft::{Backup, SnapshotError};
-use regent_state::record::RecoveryKey;
+use regent_state::record::{KeyPart, RecoveryKey};
 
 /// Beginning of an encrypted file.
 const MAGIC: &[u8] = b"age-encryption.org/";
@@ -24,7 +24,7 @@ pub enum ReadError {
     NoKey(PathBuf),
     /// The key does not fit.
     #[error(
-        "this recovery key does not open {0}: use the key of the cluster that wrote it; if you did, the file is damaged"
+        "this recovery key does not open {0}: use the latest key of the cluster that wrote it; if you did, the file is damaged"
     )]
     WrongKey(PathBuf),
     /// The encrypted file is incomplete or was changed.
@@ -40,17 +40,17 @@ pub enum ReadError {
 
 /// Returns a random key.
 pub fn new_key() -> RecoveryKey {
-    to_key(&Identity::generate())
+    RecoveryKey::new(Identity::generate().to_string().expose_secret().to_owned())
 }
 
 /// Parses a key. Returns `None` if the text is something else, or has a wrong checksum.
 pub fn parse_key(text: &str) -> Option<RecoveryKey> {
-    Some(to_key(&text.parse().ok()?))
+    RecoveryKey::from_text(text).filter(|key| key.parts().all(|part| part.0.parse::<Identity>().is_ok()))
 }
 
 /// Returns the public half of a key, which `age` calls a recipient.
 pub fn recipient_of(key: &RecoveryKey) -> String {
-    identity(key).to_public().to_string()
+    identity(key.newest()).to_public().to_string()
 }
 
 /// Writes a backup. If it contains a recovery key, only that and the key of `other` open it.
@@ -58,7 +58,7 @@ pub(crate) fn write(backup: &Backup, other: Option<Recipient>, output: impl Writ
     let Some(key) = backup.state().recovery_key() else {
         return backup.write_to(output);
     };
-    let mut recipients = vec![identity(key).to_public()];
+    let mut recipients = vec![identity(key.newest()).to_public()];
     recipients.extend(other);
     let encryptor = Encryptor::with_recipients(recipients.iter().map(|one| one as &dyn age::Recipient));
     let mut output = encryptor.map_err(io::Error::other)?.wrap_output(output)?;
@@ -77,15 +77,16 @@ pub fn read(path: &Path, mut input: impl Read, key: Option<&RecoveryKey>) -> Res
         // The restored cluster would take it for granted that the operator has its key.
         if key
             .zip(backup.state().recovery_key())
-            .is_some_and(|(given, own)| given != own)
+            .is_some_and(|(given, own)| !given.includes(own) && !own.includes(given))
         {
             return Err(ReadError::WrongKey(path.to_owned()));
         }
         return Ok(backup);
     }
 
-    let identity = identity(key.ok_or_else(|| ReadError::NoKey(path.to_owned()))?);
-    let identities = std::iter::once(&identity as &dyn age::Identity);
+    let key = key.ok_or_else(|| ReadError::NoKey(path.to_owned()))?;
+    let identities: Vec<_> = key.parts().map(identity).collect();
+    let identities = identities.iter().map(|identity| identity as &dyn age::Identity);
     let plain = match Decryptor::new(input).and_then(|file| file.decrypt(identities)) {
         Ok(plain) => plain,
         Err(DecryptError::NoMatchingKeys) => return Err(ReadError::WrongKey(path.to_owned())),
@@ -97,12 +98,8 @@ pub fn read(path: &Path, mut input: impl Read, key: Option<&RecoveryKey>) -> Res
     }
 }
 
-fn to_key(identity: &Identity) -> RecoveryKey {
-    RecoveryKey(identity.to_string().expose_secret().to_owned())
-}
-
-fn identity(key: &RecoveryKey) -> Identity {
-    key.0
+fn identity(part: &KeyPart) -> Identity {
+    part.0
         .parse()
         .expect("each key comes from `new_key` or `parse_key`")
 }

@@ -37,6 +37,19 @@ pub struct StoredSave {
     pub password: String,
 }
 
+/// Fails if a folder has a manifest of this cluster that the key does not open, usually because the key is from before a rotation.
+pub async fn check_key(folder: &Path, key: &RecoveryKey) -> Result<(), String> {
+    if !folder.is_dir() {
+        return Ok(());
+    }
+    let store = HomeStore::open(&folder.to_string_lossy()).map_err(|error| error.to_string())?;
+    let manifests = Manifests::new(&store, key);
+    for id in manifests.homes().await.map_err(|error| error.to_string())? {
+        manifests.read(id).await.map_err(|error| error.to_string())?;
+    }
+    Ok(())
+}
+
 /// Reads a folder or `s3://BUCKET/PREFIX`.
 ///
 /// # Errors

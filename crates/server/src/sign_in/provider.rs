@@ -6,9 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_dial::Proxies;
 use regent_state::record::IdentityProvider;
-use regent_tls::{ClientConfig, Trust};
 use regent_types::problem::quoted;
 use regent_types::provider::ProviderSpec;
 use regent_types::{Code, ProviderName, Revision};
@@ -41,22 +39,8 @@ impl Provider {
         let mut spec = settings(record)?;
         spec.client_secret = record.client_secret.as_ref().map(|secret| secret.0.clone());
         spec.device_client_secret = record.device_client_secret.clone().map(|secret| secret.0);
-        let tls = match &spec.ca {
-            Some(pem) => Trust::from_pem(pem),
-            // Without a trust store, only providers that need no HTTPS work.
-            None => Trust::default().client_config().or_else(|_| Trust::none()),
-        };
-        let tls = tls.map_err(|error| ApiError::internal(error.to_string()))?;
-        let proxies = Proxies::from_env();
-        let proxy = move |url: &Url| Some(proxies.of(&url.as_str().parse().ok()?).ok()??.url().to_owned());
-        let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(ClientConfig::clone(&tls))
-            .proxy(reqwest::Proxy::custom(proxy))
-            .redirect(reqwest::redirect::Policy::none())
-            .timeout(REQUEST_TIMEOUT)
-            .user_agent(concat!("regent/", env!("CARGO_PKG_VERSION")))
-            .build()
-            .map_err(|error| ApiError::internal(error.to_string()))?;
+        let http =
+            crate::outbound::client(spec.ca.as_deref(), REQUEST_TIMEOUT).map_err(ApiError::internal)?;
         Ok(Self {
             name: record.name.clone(),
             changed: record.changed,
@@ -156,10 +140,7 @@ pub(crate) fn secure_url(text: &str) -> std::result::Result<Url, String> {
 
 /// Returns the JSON object of a successful response, or of an OAuth error, which has the member `error`.
 pub(super) async fn send(request: RequestBuilder) -> std::result::Result<Value, String> {
-    let describe = |error: reqwest::Error| {
-        let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-        causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
-    };
+    let describe = |error: reqwest::Error| crate::outbound::describe(&error);
     let mut response = request
         .header("accept", "application/json")
         .send()

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use regent_state::record::CertificateSource;
 use regent_tls::Credentials;
 use regent_types::Time;
 use rustix::process::{Resource, getrlimit};
 
 use crate::app::AppState;
 use crate::problems::ProblemCode;
+use crate::renewal::acme::DnsHook;
 
 /// Part of the file descriptors, in percent, from which their number is a problem.
 const MAX_OPEN_PERCENT: u64 = 80;
@@ -20,6 +22,7 @@ pub(super) fn check(app: &AppState) {
         problems.set(ProblemCode::CertificateExpiring, expiring_certificate(tls));
         problems.set(ProblemCode::CertificateUnusable, unusable_certificate(app, tls));
     }
+    problems.set(ProblemCode::DnsHookMissing, missing_dns_hook(app));
     // A simulated node must not depend on its process.
     if app.options().memory.is_none() {
         problems.set(ProblemCode::OpenFilesLow, lack_of_descriptors());
@@ -44,6 +47,13 @@ fn unusable_certificate(app: &AppState, tls: &Credentials) -> Option<String> {
     let name = app.options().session_domain.as_ref()?.wildcard();
     (!tls.http_certificate_covers(&name)?)
         .then(|| format!("its certificate for browsers lacks the name {name}"))
+}
+
+fn missing_dns_hook(app: &AppState) -> Option<String> {
+    match app.node().view().state.browser_access()?.settings.source {
+        CertificateSource::Acme(_) => DnsHook::of(app.options()).err(),
+        CertificateSource::External | CertificateSource::Own(_) | CertificateSource::Trial => None,
+    }
 }
 
 fn lack_of_descriptors() -> Option<String> {

@@ -27,12 +27,13 @@ pub(crate) struct Manifests<'a> {
     store: &'a HomeStore,
     /// Relative to the store.
     pub(crate) folder: String,
-    key: LessSafeKey,
+    /// One for each part of the recovery key, newest first.
+    keys: Vec<LessSafeKey>,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ManifestError {
-    #[error("the file {0} is damaged")]
+    #[error("the file {0} is damaged, or needs the recovery key from after a rotation")]
     Damaged(Path),
     #[error("the file {0} is from a later version of Regent; upgrade this program")]
     Format(Path, #[source] CodecError),
@@ -42,13 +43,15 @@ pub(crate) enum ManifestError {
 
 impl<'a> Manifests<'a> {
     pub(crate) fn new(store: &'a HomeStore, key: &RecoveryKey) -> Self {
-        let id = FileHash::from(key.derive("folder of manifests"));
-        let key =
-            UnboundKey::new(&CHACHA20_POLY1305, &key.derive("manifests")).expect("the cipher takes 32 bytes");
+        let id = FileHash::from(key.first.derive("folder of manifests"));
+        let keys = key.parts().map(|part| {
+            let key = UnboundKey::new(&CHACHA20_POLY1305, &part.derive("manifests"));
+            LessSafeKey::new(key.expect("the cipher takes 32 bytes"))
+        });
         Self {
             store,
             folder: format!("manifests/{}", &id.as_str()[..KEY_ID_CHARS]),
-            key: LessSafeKey::new(key),
+            keys: keys.collect(),
         }
     }
 
@@ -82,14 +85,14 @@ impl<'a> Manifests<'a> {
     pub(crate) async fn read(&self, id: HomeId) -> Result<Option<Manifest>, ManifestError> {
         for kind in [HOMES, TOMBSTONES] {
             let path = self.path(kind, id);
-            let mut content = match self.store.objects.get(&path).await {
+            let content = match self.store.objects.get(&path).await {
                 Err(object_store::Error::NotFound { .. }) => continue,
-                file => file?.bytes().await?.to_vec(),
+                file => file?.bytes().await?,
             };
-            let Some(plain) = self.open(&path, &mut content) else {
+            let Some(plain) = self.open(&path, &content) else {
                 return Err(ManifestError::Damaged(path));
             };
-            return Manifest::decode(plain)
+            return Manifest::decode(&plain)
                 .map(Some)
                 .map_err(|error| ManifestError::Format(path, error));
         }
@@ -117,7 +120,7 @@ impl<'a> Manifests<'a> {
     fn seal(&self, path: &Path, manifest: &Manifest) -> Vec<u8> {
         let nonce: [u8; NONCE_LEN] = rand::random();
         let mut content = manifest.encode();
-        self.key
+        self.keys[0]
             .seal_in_place_append_tag(
                 Nonce::assume_unique_for_key(nonce),
                 Aad::from(path.to_string()),
@@ -127,15 +130,18 @@ impl<'a> Manifests<'a> {
         [&nonce[..], &content].concat()
     }
 
-    fn open<'b>(&self, path: &Path, content: &'b mut [u8]) -> Option<&'b mut [u8]> {
-        let (nonce, sealed) = content.split_first_chunk_mut()?;
-        self.key
-            .open_in_place(
+    fn open(&self, path: &Path, content: &[u8]) -> Option<Vec<u8>> {
+        let (nonce, sealed) = content.split_first_chunk()?;
+        self.keys.iter().find_map(|key| {
+            // A failed attempt overwrites its buffer.
+            let mut buffer = sealed.to_vec();
+            let plain = key.open_in_place(
                 Nonce::assume_unique_for_key(*nonce),
                 Aad::from(path.to_string()),
-                sealed,
-            )
-            .ok()
+                &mut buffer,
+            );
+            Some(plain.ok()?.to_vec())
+        })
     }
 
     fn path(&self, kind: &str, id: HomeId) -> Path {
@@ -157,7 +163,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let store = HomeStore::open(folder.path().to_str().unwrap()).unwrap();
         let [own, foreign] =
-            ["own", "foreign"].map(|key| Manifests::new(&store, &RecoveryKey(key.to_owned())));
+            ["own", "foreign"].map(|key| Manifests::new(&store, &RecoveryKey::new(key.to_owned())));
         let file = |manifests: &Manifests<'_>, id| {
             folder
                 .path()

@@ -16,6 +16,8 @@ mod page;
 
 use std::net::SocketAddr;
 
+use std::sync::Arc;
+
 use axum::extract::{ConnectInfo, Request};
 use axum::http::uri::{Authority, PathAndQuery};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
@@ -48,11 +50,9 @@ const ENTRY_LIFETIME_MS: u64 = 60_000;
 /// Prefix of API tokens. Other tokens in the `Authorization` header belong to the program in the session.
 const API_TOKEN_PREFIX: &str = "regent_";
 
-/// Browser access to sessions.
-pub(crate) struct BrowserAccess {
+/// Serves the pages of sessions.
+pub(crate) struct SessionPages {
     app: AppState,
-    domain: SessionDomain,
-    key: GrantKey,
     forwarder: Forwarder,
 }
 
@@ -65,19 +65,17 @@ pub(crate) struct SessionsOnly;
 struct SessionHost {
     /// Content of the `Host` header.
     host: String,
+    domain: Arc<SessionDomain>,
     session: SessionName,
     port: Option<u16>,
 }
 
-impl BrowserAccess {
-    /// Returns `None` if the node has no session domain.
-    pub(crate) fn new(app: &AppState) -> Option<Self> {
-        Some(Self {
-            domain: app.options().session_domain.clone()?,
-            key: GrantKey::new(&app.options().secret),
+impl SessionPages {
+    pub(crate) fn new(app: &AppState) -> Self {
+        Self {
             forwarder: Forwarder::new(app.streams().clone()),
             app: app.clone(),
-        })
+        }
     }
 
     /// Serves a request for a session, and passes all others to `api`.
@@ -119,8 +117,11 @@ impl BrowserAccess {
 
     /// Redirects to the console, which logs the visitor in and returns to the same path.
     fn to_console(&self, session: &SessionName, port: Option<u16>, uri: &Uri) -> Response {
-        let options = self.app.options();
-        let console = options.console_url.as_ref().unwrap_or(&options.advertise_http);
+        let console = self
+            .app
+            .browsers()
+            .console_url()
+            .unwrap_or_else(|| self.app.options().advertise_http.clone());
         let query = form_urlencoded::Serializer::new(String::new())
             .append_pair("session", session.as_str())
             .extend_pairs(port.map(|port| ("port", port.to_string())))
@@ -132,17 +133,19 @@ impl BrowserAccess {
 
     /// Returns the session that the request is for, or `None` for a request to the API.
     fn session_host(&self, request: &Request) -> Option<SessionHost> {
+        let domain = self.app.browsers().session_domain()?;
         let header = request
             .headers()
             .get(header::HOST)
             .and_then(|host| host.to_str().ok());
         let host = header.or_else(|| request.uri().authority().map(Authority::as_str))?;
-        let label = self.domain.label(host)?;
+        let label = domain.label(host)?;
         let state = &self.app.node().view().state;
         let (session, port) =
             crate::session_domain::split_port(&label, |name| state.session(name).is_some())?;
         Some(SessionHost {
             host: host.to_owned(),
+            domain,
             session,
             port,
         })
@@ -200,7 +203,7 @@ impl BrowserAccess {
             .map(|from| from.0.ip());
         let address = peer.map(|peer| self.app.options().trusted_proxies.client(peer, request.headers()));
         let public = Origin {
-            scheme: self.domain.scheme(),
+            scheme: host.domain.scheme(),
             host: &host.host,
         };
         let addresses = Addresses::new(address, public, listed.as_ref());
@@ -209,7 +212,7 @@ impl BrowserAccess {
             .forwarder
             .forward(request, &target, &addresses, client)
             .await?;
-        headers::remove_from_response(self.cookie_name(), response.headers_mut());
+        headers::remove_from_response(host.cookie_name(), response.headers_mut());
         Ok(response)
     }
 
@@ -237,15 +240,15 @@ impl BrowserAccess {
             return Err(invalid());
         }
         let path = parameter("path").filter(|path| is_local_path(path));
-        let cookie = self.key.sign(&Grant {
+        let cookie = self.key().sign(&Grant {
             kind: GrantKind::Cookie,
             expires_at: u64::MAX, // ends with the API token
             ..grant
         });
-        let secure = if self.is_secure() { "; Secure" } else { "" };
+        let secure = if host.is_secure() { "; Secure" } else { "" };
         let cookie = format!(
             "{}={cookie}; Path=/; HttpOnly; SameSite=Lax{secure}",
-            self.cookie_name()
+            host.cookie_name()
         );
         let path = path.unwrap_or_else(|| "/".to_owned());
         let headers = [(header::LOCATION, path), (header::SET_COOKIE, cookie)];
@@ -254,7 +257,7 @@ impl BrowserAccess {
 
     /// Returns the grant in a link or cookie if it is valid for this session and port.
     fn verify(&self, text: &str, host: &SessionHost) -> Option<Grant> {
-        let grant = self.key.verify(text, self.app.node().cluster_now())?;
+        let grant = self.key().verify(text, self.app.node().cluster_now())?;
         (grant.session == host.session && grant.port == host.port).then_some(grant)
     }
 
@@ -265,7 +268,7 @@ impl BrowserAccess {
         host: &SessionHost,
         request: &mut Request,
     ) -> Result<(AuthenticatedCaller, Option<regent_types::SessionId>)> {
-        let cookies = grant::take_cookies(request.headers_mut(), self.cookie_name());
+        let cookies = grant::take_cookies(request.headers_mut(), host.cookie_name());
         if has_api_token(request.headers()) {
             let caller = AuthenticatedCaller::authenticate(&self.app, request.headers()).await?;
             request.headers_mut().remove(header::AUTHORIZATION);
@@ -296,11 +299,11 @@ impl BrowserAccess {
         let sender_of = |other: &str| {
             let (scheme, other) = other.split_once("://").unwrap_or_default();
             let other = other.split('/').next().unwrap_or(other);
-            let Some(label) = self.domain.label(other) else {
+            let Some(label) = host.domain.label(other) else {
                 return Sender::Outside;
             };
             // Any program can listen on another port of the same host name.
-            if !self.domain.serves(scheme, other, &host.host) {
+            if !host.domain.serves(scheme, other, &host.host) {
                 return Sender::OtherSession;
             }
             // Another session may be named like a port of this one.
@@ -316,6 +319,12 @@ impl BrowserAccess {
         Ok(())
     }
 
+    fn key(&self) -> GrantKey {
+        GrantKey::new(&self.app.options().signing_secret())
+    }
+}
+
+impl SessionHost {
     fn is_secure(&self) -> bool {
         self.domain.scheme() == "https"
     }
@@ -339,9 +348,9 @@ pub(crate) fn entry_link(
     session: &Session,
     port: Option<u16>,
 ) -> Option<(String, u64)> {
-    let domain = app.options().session_domain.as_ref()?;
+    let domain = app.browsers().session_domain()?;
     let expires_at = app.node().cluster_now() + ENTRY_LIFETIME_MS;
-    let grant = GrantKey::new(&app.options().secret).sign(&Grant {
+    let grant = GrantKey::new(&app.options().signing_secret()).sign(&Grant {
         kind: GrantKind::Entry(ids::random()),
         token: caller.token.clone(),
         session: session.name.clone(),

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use regent_state::record::RecoveryKey;
 use regent_state::{ManifestJob, Operation, State};
 use regent_types::{HomeId, StoreId};
 use tokio::time::{Instant, sleep, timeout};
@@ -47,6 +48,7 @@ pub(super) async fn run(cluster: &ClusterHandle, store: &HomeStore) {
             store,
             id: own.id.clone(),
             manifests: Manifests::new(store, key),
+            key: key.clone(),
         });
         drop(view);
         match keeper {
@@ -62,6 +64,7 @@ struct Keeper<'a> {
     store: &'a HomeStore,
     id: StoreId,
     manifests: Manifests<'a>,
+    key: RecoveryKey,
 }
 
 /// Result of a pass. One home that fails does not keep the others from their manifests.
@@ -79,6 +82,9 @@ impl Keeper<'_> {
         let Ok(mut state) = self.cluster.read().await.map(|view| view.state.clone()) else {
             return;
         };
+        if state.recovery_key() != Some(&self.key) {
+            return;
+        }
         let mut pass = self.full_pass(&state).await;
         let deadline = Instant::now() + CHECK_INTERVAL;
         let mut applied = self.cluster.node().applied();
@@ -89,7 +95,10 @@ impl Keeper<'_> {
                 .store
                 .maintained_by(&next, self.cluster.id())
                 .is_some_and(|own| own.id == self.id);
-            if !is_own || next.awaited_stores().ne(state.awaited_stores()) {
+            if !is_own
+                || next.recovery_key() != Some(&self.key)
+                || next.awaited_stores().ne(state.awaited_stores())
+            {
                 return;
             }
             pass = self.visit(&next, next.homes_changed_since(&state)).await;

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use regent_types::{ClusterId, HomeId, Revision, StoreId};
+use regent_types::keys::{CertificateWithKey, Keyring};
+use regent_types::{ClusterId, HomeId, NodeId, Revision, StoreId};
 
-pub use super::recovery_key::RecoveryKey;
+pub use super::recovery_key::{KeyPart, RecoveryKey};
+use crate::record::{ClientSecret, Quota};
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
@@ -22,6 +24,16 @@ pub struct Cluster {
     pub recovery_key: Option<RecoveryKey>,
     /// True once an admin has asked for that key.
     pub is_key_fetched: bool,
+    /// The CA, if the nodes issue their own certificates.
+    pub keyring: Option<Box<Keyring>>,
+    /// Revision of the last rotation of the keys; 0 if there was none.
+    pub rotated_at: Revision,
+    /// Members that have not yet stored the keyring of the last rotation.
+    pub awaiting_keyring: BTreeSet<NodeId>,
+    /// Names and certificate for browsers.
+    pub browser_access: Option<Box<BrowserAccess>>,
+    /// Limits of users with the role `user`, as far as their own quota sets none.
+    pub default_quota: Quota,
     /// Optional fields.
     pub optional: ClusterFields,
 }
@@ -42,6 +54,77 @@ impl Record for Cluster {
 }
 
 impl Correct for Cluster {}
+
+/// Names and certificate under which browsers reach the cluster. Its times are those of wall clocks, like those in certificates.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BrowserAccess {
+    /// Choices of the admin.
+    pub settings: BrowserSettings,
+    /// Certificate that the nodes present.
+    pub certificate: Option<CertificateWithKey>,
+    /// True if the settings or the keys have changed since that certificate was ordered.
+    pub is_outdated: bool,
+    /// Key for the next orders.
+    pub issuer_key: Option<IssuerKey>,
+    /// Last order, unless it has succeeded.
+    pub order: Option<Order>,
+}
+
+/// Settings of the access for browsers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BrowserSettings {
+    /// Origin of the web console.
+    pub console_url: String,
+    /// Domain of the sessions, without scheme and port.
+    pub session_domain: String,
+    /// Source of the certificate.
+    pub source: CertificateSource,
+}
+
+/// Source of the certificate for browsers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CertificateSource {
+    /// A reverse proxy, or files of the nodes.
+    External,
+    /// An admin has provided it.
+    Own(CertificateWithKey),
+    /// The leader signs it with a CA for only these names.
+    Trial,
+    /// The leader orders it.
+    Acme(AcmeService),
+}
+
+/// See [`regent_types::browser_access::AcmeSettings`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are those of the API")]
+pub struct AcmeService {
+    pub directory: String,
+    pub email: String,
+    pub ca: Option<String>,
+    pub dns_delay_ms: u64,
+}
+
+/// Key with which the leader gets certificates for browsers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum IssuerKey {
+    /// The CA of [`CertificateSource::Trial`].
+    TrialCa(CertificateWithKey),
+    /// Credentials of an ACME account, as JSON.
+    AcmeAccount(ClientSecret),
+}
+
+/// An attempt to get a certificate for browsers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Order {
+    /// Revision at which it began.
+    pub id: Revision,
+    /// Milliseconds since 1970 at which it began.
+    pub began_at: u64,
+    /// Number of attempts since the last success, from 1.
+    pub attempt: u32,
+    /// Error of the last attempt that has ended.
+    pub error: Option<String>,
+}
 
 /// Origin of a restored or recovered cluster. Only the latest restore is recorded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

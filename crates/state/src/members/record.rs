@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use regent_types::{NodeId, Revision};
+use regent_types::{AgentId, NodeId, Revision};
 
 use crate::record::Store;
 use crate::store::optional::optional_fields;
@@ -17,6 +17,8 @@ use crate::time::{Correct, Correction, Deadline, Timestamp};
 pub struct Member {
     /// Node id.
     pub id: NodeId,
+    /// Name of its machine, if `regent init` or `regent join` has set that up. The agent of the machine has it as its id.
+    pub name: Option<AgentId>,
     /// Random name of its data directory. Another directory under the same id has lost the node's votes.
     pub incarnation: [u8; 16],
     /// `host:port` of its peer transport.

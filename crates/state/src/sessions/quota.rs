@@ -20,7 +20,7 @@ const MAX_LISTED: usize = 10;
 
 /// Rejects a new session that exceeds the user's quota.
 pub(crate) fn check(state: &State, user: &User, cpu: u64, memory: u64) -> Result<(), Rejection> {
-    if check_usage(user, user.used, cpu, memory).is_ok() {
+    if check_usage(state, user, user.used, cpu, memory).is_ok() {
         return Ok(());
     }
 
@@ -33,7 +33,7 @@ pub(crate) fn check(state: &State, user: &User, cpu: u64, memory: u64) -> Result
             names.push(session.name.as_str());
         }
     }
-    check_usage(user, used, cpu, memory).map_err(|detail| {
+    check_usage(state, user, used, cpu, memory).map_err(|detail| {
         let more = match names.len().saturating_sub(MAX_LISTED) {
             0 => String::new(),
             more => format!(" and {more} more"),
@@ -85,7 +85,7 @@ pub(crate) fn check_disk(
     session: &Session,
     home: &Claim,
 ) -> Result<Option<u64>, Rejection> {
-    let Some(max) = user.quota.disk else {
+    let Some(max) = state.quota_of(user).disk else {
         return Ok(session.options.disk);
     };
     let held = match home {
@@ -122,26 +122,26 @@ fn is_abandoned(state: &State, session: &Session) -> bool {
         })
 }
 
-fn check_usage(user: &User, used: Usage, cpu: u64, memory: u64) -> Result<(), String> {
+fn check_usage(state: &State, user: &User, used: Usage, cpu: u64, memory: u64) -> Result<(), String> {
     let name = &user.name;
-    if user.quota.sessions.is_none() && has_limits(user.role) && used.sessions >= MAX_LIVE_EACH {
+    let quota = state.quota_of(user);
+    if quota.sessions.is_none() && has_limits(user.role) && used.sessions >= MAX_LIVE_EACH {
         return Err(format!(
             "{name} has {} sessions, which is the maximum for users without a quota for sessions; \
              delete some, or let an admin set the quota",
             used.sessions
         ));
     }
-    if let Some(max) = user.quota.sessions.filter(|max| used.sessions >= *max) {
+    if let Some(max) = quota.sessions.filter(|max| used.sessions >= *max) {
         return Err(format!("{name} has {} of {max} sessions", used.sessions));
     }
-    if let Some(max) = user.quota.cpu.filter(|max| used.cpu.saturating_add(cpu) > *max) {
+    if let Some(max) = quota.cpu.filter(|max| used.cpu.saturating_add(cpu) > *max) {
         return Err(format!(
             "{name} uses {}m of {max}m CPU; the session needs {cpu}m",
             used.cpu
         ));
     }
-    if let Some(max) = user
-        .quota
+    if let Some(max) = quota
         .memory
         .filter(|max| used.memory.saturating_add(memory) > *max)
     {

@@ -278,6 +278,10 @@ event_kinds! {
     HomeRecovered = "home.recovered",
     ClusterStoreRead = "cluster.store_read",
     ClusterStoreGivenUp = "cluster.store_given_up",
+    ClusterKeysRotated = "cluster.keys_rotated",
+    ClusterBrowserAccessSet = "cluster.browser_access_set",
+    ClusterCertificateOrdered = "cluster.certificate_ordered",
+    ClusterDefaultQuotaSet = "cluster.default_quota_set",
 }
 
 /// A record with a table in the list.

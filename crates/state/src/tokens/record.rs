@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use regent_types::{AgentId, TokenId, UserName};
+use regent_types::{AgentId, NodeId, TokenId, UserName};
 use serde::{Deserialize, Serialize};
 
 use crate::store::optional::optional_fields;
@@ -30,6 +30,8 @@ pub struct ApiToken {
     pub expires_at: Option<Timestamp>,
     /// True if it outlives the token with which it was created.
     pub is_permanent: bool,
+    /// Node that keeps it for the root user of its machine. The removal of that node revokes it.
+    pub root_of: Option<NodeId>,
     /// Optional fields.
     pub optional: TokenFields,
 }
@@ -77,13 +79,19 @@ pub enum JoinScope {
     Node,
     /// Admits the agent with this id, or with this prefix if it ends with `*`.
     Agent(String),
+    /// Admits a node, and removes the dead machine with this name.
+    ReplacingNode(AgentId),
+    /// Admits a machine with only an agent, and removes the dead machine with this name.
+    ReplacingAgent(AgentId),
+    /// Logs a browser in as an admin.
+    Console,
 }
 
 impl JoinScope {
     /// Returns true if an agent with this id may join.
     pub fn admits_agent(&self, id: &str) -> bool {
         match self {
-            Self::Node => false,
+            Self::Node | Self::ReplacingNode(_) | Self::ReplacingAgent(_) | Self::Console => false,
             Self::Agent(pattern) => match pattern.strip_suffix('*') {
                 Some(prefix) => id.starts_with(prefix),
                 None => id == pattern,
@@ -102,6 +110,9 @@ impl fmt::Display for JoinScope {
         match self {
             Self::Node => f.write_str("node"),
             Self::Agent(pattern) => write!(f, "agent:{pattern}"),
+            Self::ReplacingNode(name) => write!(f, "node-replacing:{name}"),
+            Self::ReplacingAgent(name) => write!(f, "agent-replacing:{name}"),
+            Self::Console => f.write_str("console"),
         }
     }
 }

@@ -110,6 +110,20 @@ recover-admin t10
 agent dev3
 connect dev3
 shutting-down dev3
+admit 1
+name-first 1 one agent-token=a1
+root-token 1 r1
+token j3 join=node-replacing:one ttl=1h
+join two token=j3 node=b agent-token=a2 replaces=one
+token link join=console ttl=5m
+redeem link t11
+first-keyring
+rotate-keys
+confirm-keyring 1
+browser-access console.test
+begin-order
+finish-order 7
+default-quota sessions=2 cpu=1000 memory=1Gi
 ";
 
 /// Returns the name of the operation. The compiler enforces that new operations are added here.
@@ -201,11 +215,22 @@ fn name(request: &Request) -> &'static str {
         Op::ReviewRepositories(_) => "ReviewRepositories",
         Op::RetireMember { .. } => "RetireMember",
         Op::HomeMeasured { .. } => "HomeMeasured",
+        Op::JoinMachine(_) => "JoinMachine",
+        Op::NameFirstMachine { .. } => "NameFirstMachine",
+        Op::CreateRootToken { .. } => "CreateRootToken",
+        Op::RedeemLink { .. } => "RedeemLink",
+        Op::SetFirstKeyring(_) => "SetFirstKeyring",
+        Op::RotateKeys { .. } => "RotateKeys",
+        Op::ConfirmKeyring { .. } => "ConfirmKeyring",
+        Op::SetBrowserAccess(_) => "SetBrowserAccess",
+        Op::BeginOrder { .. } => "BeginOrder",
+        Op::FinishOrder(_) => "FinishOrder",
+        Op::SetDefaultQuota(_) => "SetDefaultQuota",
     }
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 85;
+const VARIANTS: usize = 96;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

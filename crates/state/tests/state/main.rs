@@ -10,4 +10,5 @@ mod properties;
 mod restore;
 mod restored;
 mod saves;
+mod set_up;
 mod story;

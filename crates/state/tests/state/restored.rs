@@ -71,7 +71,7 @@ pub(crate) fn check(old: &State, at: u64, keep_tokens: bool) {
     let kept = old
         .tokens()
         .values()
-        .filter(|token| keep_tokens && !matches!(token.subject, Subject::Join(_)))
+        .filter(|token| keep_tokens && token.root_of.is_none() && !matches!(token.subject, Subject::Join(_)))
         .map(|token| token.id.as_str());
     assert_eq!(tokens, kept.chain(["fresh"]).collect());
     let told = new

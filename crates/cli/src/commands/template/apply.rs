@@ -29,7 +29,7 @@ struct Document {
 
 /// Results of the command.
 #[derive(Default)]
-pub(super) struct Report {
+pub(crate) struct Report {
     pub(super) applied: Vec<Template>,
     pub(super) failures: usize,
     /// The templates or files of each warning.
@@ -37,7 +37,7 @@ pub(super) struct Report {
 }
 
 /// Applies all manifests, and prints errors and warnings. Fails at once only if no request can succeed.
-pub(super) async fn apply(client: &Client, paths: &[PathBuf], dry_run: bool) -> anyhow::Result<Report> {
+pub(crate) async fn apply(client: &Client, paths: &[PathBuf], dry_run: bool) -> anyhow::Result<Report> {
     let mut report = Report::default();
     let mut documents = Vec::new();
     for path in paths {

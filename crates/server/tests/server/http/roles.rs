@@ -32,6 +32,7 @@ const TABLE_START: &str = "| request | no token |";
 const CASES: &str = r#"
 POST /auth/login | | {"username":"$user","password":"$password"}
 POST /auth/logout | | | ends
+POST /auth/link | needs the token of a link
 GET /auth/me
 GET /auth/providers
 POST /auth/jwt | | {"jwt":"$jwt"}
@@ -150,6 +151,8 @@ POST /tokens | | {"user":"$user"}
 POST /tokens | permanent, for the caller | {"permanent":true}
 POST /tokens | join token for agents | {"join":"agent:*","expiresIn":"1h"}
 POST /tokens | join token for nodes | {"join":"node","expiresIn":"1h"}
+POST /tokens | join token that replaces a machine | {"join":"agent-replacing:a","expiresIn":"1h"}
+POST /tokens | link to the console | {"join":"console","expiresIn":"1h"}
 DELETE /tokens/$token | | | ends
 DELETE /tokens/$key | token of the agent | | ends
 GET /events?after=$start&kinds=template,session | of sessions | | shows $session
@@ -172,6 +175,15 @@ POST /cluster/stores/1/give-up | | | 409
 POST /cluster/members | needs a join token | {"nodeId":2,"incarnation":"","peer":"a:1","http":"http://a"}
 DELETE /cluster/members/1
 POST /cluster/members/9/promote | | | 404
+POST /cluster/machines | needs a join token | {"name":"a","agentToken":"00000000000000000000000000000000"}
+POST /cluster/machines/check | needs a join token | {"name":"a","agentToken":"00000000000000000000000000000000"}
+GET /cluster/ca
+POST /cluster/rotate-keys
+GET /cluster/default-quota
+PUT /cluster/default-quota | | {}
+GET /cluster/browser-access
+PUT /cluster/browser-access | | {"consoleUrl":"https://console.test","sessionDomain":"apps.test","source":"external"}
+DELETE /cluster/browser-access
 GET //livez
 GET //readyz
 GET //health

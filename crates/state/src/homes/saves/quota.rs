@@ -72,7 +72,7 @@ impl State {
     /// Returns the disk quota of a user if her repositories have reached their limit.
     pub fn quota_at_limit(&self, payer: Option<UserId>) -> Option<u64> {
         let user = self.users().values().find(|user| Some(user.id) == payer)?;
-        let quota = user.quota.disk?.max(MIN_REPOSITORY_BYTES);
+        let quota = self.quota_of(user).disk?.max(MIN_REPOSITORY_BYTES);
         let is_at_limit = total_bytes(self.paid_by(payer)) >= quota.saturating_mul(STORE_QUOTA_FACTOR);
         is_at_limit.then_some(quota)
     }

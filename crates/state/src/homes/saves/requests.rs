@@ -281,7 +281,7 @@ fn check_new_snapshot(
 /// Rejects one more home of this size if it exceeds the disk quota of its owner.
 pub(crate) fn check_disk(state: &State, owner: &User, bytes: u64) -> Result<(), Rejection> {
     let total = state.disk_of(owner).saturating_add(bytes);
-    let Some(max) = owner.quota.disk.filter(|max| total > *max) else {
+    let Some(max) = state.quota_of(owner).disk.filter(|max| total > *max) else {
         return Ok(());
     };
     Err(Rejection::QuotaExceeded(format!(

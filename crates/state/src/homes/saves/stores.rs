@@ -98,6 +98,10 @@ impl State {
         if is_large && repository.head.saves > 0 && saves.target().is_none() {
             return false;
         }
+        // A removed machine may know the password from before a rotation.
+        if self.has_former_password(id) && saves.target().is_none() {
+            return false;
+        }
         !self.is_worth_replacing(repository, saves) && complete.iter().any(|store| !store.is_full)
     }
 }
@@ -135,7 +139,8 @@ pub(crate) fn set(
 /// Creates a repository, unless no store is online.
 ///
 /// The *series* in its id decides the password. A home keeps its series, so that a key which was printed earlier opens its later
-/// repositories. A rescue gets a new series, because its agent may never have had the home.
+/// repositories. A rescue gets a new series, because its agent may never have had the home. So does each home after a
+/// rotation of the keys.
 pub(super) fn create(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) -> Option<RepositoryId> {
     let state = txn.state();
     let saves = &home.saves;
@@ -144,7 +149,9 @@ pub(super) fn create(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) -> Op
         .repositories()
         .iter()
         .filter_map(|id| state.repository(id))
-        .find(|earlier| earlier.is_of(saves.id) && !earlier.is_exposed);
+        .find(|earlier| {
+            earlier.is_of(saves.id) && !earlier.is_exposed && !state.has_former_password(&earlier.id)
+        });
     let series = match earlier {
         Some(earlier) if !is_rescue => earlier.id.series().to_owned(),
         Some(_) | None => format!("{}-{}", saves.id, txn.revision()),

@@ -18,10 +18,10 @@ use regent_state::operation::{
     SessionOperation,
 };
 use regent_state::record::{
-    AgentFields, Audience, Capabilities, Capacity, CapacityFields, HostLostPolicy, JoinScope, Labels,
-    Manifest, Needs, Payload, Placement, PlacementFields, ProviderFields, Quota, QuotaFields, RecoveryKey,
-    RestartPolicy, Role, Scheduling, SessionOptions, Store, StoreFields, Subject, TemplateFields,
-    TemplateKind, TemplateSettings, TokenFields, UserFields, WaiterLocation,
+    AgentFields, Audience, Capabilities, Capacity, CapacityFields, HostLostPolicy, Labels, Manifest, Needs,
+    Payload, Placement, PlacementFields, ProviderFields, Quota, QuotaFields, RecoveryKey, RestartPolicy,
+    Role, Scheduling, SessionOptions, Store, StoreFields, Subject, TemplateFields, TemplateKind,
+    TemplateSettings, TokenFields, UserFields, WaiterLocation,
 };
 use regent_state::{Caller, Idempotency, Leadership, Operation, Permission, policy};
 use regent_types::save::Duty;
@@ -32,6 +32,8 @@ use regent_types::{
 
 use super::show;
 use super::world::World;
+
+mod set_up;
 
 /// A parsed step.
 struct Step<'a> {
@@ -727,8 +729,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             let subject = match (step.raw("user"), step.raw("agent"), step.raw("join")) {
                 (Some(name), None, None) => Subject::User(user(name)),
                 (None, Some(id), None) => Subject::Agent(agent(id)),
-                (None, None, Some("node")) => Subject::Join(JoinScope::Node),
-                (None, None, Some(pattern)) => Subject::Join(JoinScope::Agent(pattern.to_owned())),
+                (None, None, Some(scope)) => Subject::Join(set_up::join_scope(scope)),
                 _ => panic!("one of user=, agent= and join=: {}", step.line),
             };
             let op = CreateToken {
@@ -891,7 +892,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 Operation::SetStore {
                     node: NodeId(number(step.arg(0))),
                     store,
-                    new_key: Some(RecoveryKey("key".to_owned())),
+                    new_key: Some(RecoveryKey::new("key".to_owned())),
                 },
                 true,
             )
@@ -1512,7 +1513,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             (op, true)
         }
         "prune" => (Operation::Prune, true),
-        other => panic!("unknown step {other:?} in {:?}", step.line),
+        _ => set_up::operation(world, step),
     }
 }
 

@@ -90,7 +90,8 @@ pub(crate) fn retire_member(txn: &mut Txn<'_>, id: NodeId, unreachable: &[NodeId
     if last > 0 {
         return Err(Rejection::WrongState(format!(
             "the store of node {id} has the last copy of saves in {last} repositories, or the other copies are damaged. They move \
-             only while it runs and another store has room; see `regent cluster status`, or use --force to give them up"
+             only while it runs and another store has room; see `regent cluster status`, or give them up with \
+             `regent cluster remove {id} --force`"
         )));
     }
     members::remove(txn, id, "")

@@ -1,0 +1,100 @@
+//! `regent cluster add`: prints a join token to standard output, and the way to use it to standard error.
+
+use regent_client::Client;
+use regent_types::cluster::Cluster;
+use regent_types::duration::HumanDuration;
+use regent_types::{AgentId, Code};
+
+use crate::commands::token::{JOIN_TOKEN_LIFETIME, print_secret};
+use crate::join_token::{JoinToken, MachineRole};
+use crate::output::{self, Format};
+
+/// Number of nodes with which a cluster survives the loss of one.
+const ENOUGH_NODES: usize = 3;
+
+/// Flags of `regent cluster add`.
+#[derive(Debug, clap::Args)]
+pub(crate) struct AddArgs {
+    /// Admit only an agent, which gets no keys of the cluster. Use this once the cluster has three nodes.
+    #[arg(long)]
+    agent: bool,
+    /// Let the new machine take the place of this dead one.
+    #[arg(long, value_name = "NAME")]
+    replace: Option<AgentId>,
+    /// Lifetime of the token [default: 1h].
+    #[arg(long, value_name = "DURATION")]
+    expires_in: Option<HumanDuration>,
+}
+
+pub(super) async fn run(client: &Client, args: AddArgs, format: Format) -> anyhow::Result<()> {
+    let lifetime = args.expires_in.unwrap_or(JOIN_TOKEN_LIFETIME);
+    let cluster = client.cluster().await?;
+    let issues_certificates = client.ca().await?.is_some();
+    anyhow::ensure!(
+        issues_certificates || !args.agent && args.replace.is_none(),
+        "--agent and --replace need nodes that issue their own certificates; use `regent token create --join` or `regent cluster remove`"
+    );
+    let role = match &args.replace {
+        _ if args.agent => MachineRole::Agent,
+        Some(dead) => role_in_place_of(client, &cluster, dead).await?,
+        None => MachineRole::Node,
+    };
+    let token = JoinToken::create(client, role, args.replace.as_ref(), lifetime).await?;
+
+    if issues_certificates {
+        let machine = match role {
+            MachineRole::Node => "with a node",
+            MachineRole::Agent => "with only an agent",
+        };
+        let replace = args
+            .replace
+            .map(|dead| format!(" --replace {dead}"))
+            .unwrap_or_default();
+        output::note(&format!(
+            "the token below admits one machine {machine} within {lifetime}. Run there:\n  sudo regent join TOKEN{replace}"
+        ));
+    } else {
+        explain_manual_join(cluster, lifetime);
+    }
+    print_secret(format, &token)
+}
+
+async fn role_in_place_of(client: &Client, cluster: &Cluster, dead: &AgentId) -> anyhow::Result<MachineRole> {
+    if cluster
+        .members
+        .iter()
+        .any(|member| member.name.as_ref() == Some(dead))
+    {
+        return Ok(MachineRole::Node);
+    }
+    match client.agent(dead).await {
+        Err(error) if error.code() == Some(Code::AgentNotFound) => {
+            anyhow::bail!(
+                "the cluster has no machine {dead}; `regent cluster status` and `regent agent list` show the names"
+            )
+        }
+        Err(error) => Err(error.into()),
+        // The node of the dead machine is already gone after a restore, or after `cluster remove`.
+        Ok(_) if cluster.members.len() < ENOUGH_NODES => Ok(MachineRole::Node),
+        Ok(_) => Ok(MachineRole::Agent),
+    }
+}
+
+fn explain_manual_join(cluster: Cluster, lifetime: HumanDuration) {
+    let servers: Vec<String> = cluster.members.into_iter().map(|member| member.http).collect();
+    let (files, tls) = if servers.iter().any(|server| server.starts_with("https://")) {
+        (
+            ", and its certificate from `regent cert node`",
+            " --tls-cert node.pem --tls-key node.key --tls-ca ca.pem",
+        )
+    } else {
+        ("", "")
+    };
+    output::note(&format!(
+        "the token below admits one node within {lifetime}. Copy the token to the new machine as file `join`{files}, and \
+         run there:\n  \
+         regent server --node-id N --data DIR --http IP:PORT --peer IP:PORT{tls} --join {} --join-token-file join\n\
+         Choose a node ID that was never used in this cluster.",
+        servers.join(",")
+    ));
+}

@@ -1,0 +1,193 @@
+//! `regent join`: adds this machine to a cluster, possibly in place of a dead one.
+
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use regent_client::Client;
+use regent_server::key_files;
+use regent_types::machine::{JoinMachine, JoiningNode};
+use regent_types::{AgentId, Code};
+
+use super::checks::Checks;
+use super::layout::Layout;
+use super::options::{AgentRuntime, MachineOptions};
+use super::plan::{Goal, Plan};
+use super::settings_files::AgentSettings;
+use super::systemd;
+use crate::commands::cluster::keys::ROTATION_ADVICE;
+use crate::join_token::{JoinToken, MachineRole, VerifiedCluster};
+use crate::server::first_start::ADMISSION;
+use crate::usage_error::UsageError;
+use crate::{input, output};
+
+const HELP: &str = "\
+The token decides whether the machine gets a node, or only an agent. The command checks the machine
+and its connections first, and can be repeated if it fails or is interrupted.
+
+Examples:
+  m1$ sudo regent cluster add
+  m4$ sudo regent join TOKEN
+
+  Take the place of m3, which is dead or has lost its data. To use the same machine again, run
+  `regent leave --force` there first.
+
+  m1$ sudo regent cluster add --replace m3
+  m4$ sudo regent join TOKEN --replace m3";
+
+/// Flags of `regent join`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct JoinArgs {
+    /// Token from `regent init` or `regent cluster add`, or `-` for standard input.
+    token: String,
+    #[command(flatten)]
+    machine: MachineOptions,
+    /// Remove this dead machine. Its homes continue from their last saves.
+    #[arg(long, value_name = "NAME")]
+    replace: Option<AgentId>,
+}
+
+pub(crate) async fn run(args: JoinArgs) -> anyhow::Result<()> {
+    let token: JoinToken = match args.token.as_str() {
+        "-" => input::read(Path::new("-"))
+            .context("cannot read the join token")?
+            .parse()?,
+        text => text.parse()?,
+    };
+    ensure!(
+        token.role == MachineRole::Node || args.machine.agent().is_some(),
+        UsageError("this join token admits only an agent: remove --no-agent".to_owned())
+    );
+    let layout = Layout::open(args.machine.dir.as_deref())?;
+    let plan = Plan::begin(&layout, Goal::Join)?;
+    let last_file = match token.role {
+        MachineRole::Node => layout.node_file(),
+        MachineRole::Agent => layout.agent_file(),
+    };
+    if !last_file.exists() {
+        join(&args, &token, &layout, &plan).await?;
+    }
+    systemd::start(&layout).await?;
+    if layout.dir.is_none() {
+        output::line("This machine has joined. On a node, `sudo regent cluster status` shows the cluster.")?;
+    }
+    if let Some(dead) = &args.replace
+        && layout.agent_id()?.as_ref() != Some(dead)
+    {
+        output::line(format!(
+            "Machine {dead} is removed. Its sessions continue from their last saves, or with `regent session restart`."
+        ))?;
+        if token.role == MachineRole::Node {
+            output::line(ROTATION_ADVICE)?;
+        }
+    }
+    Plan::delete(&layout)
+}
+
+async fn join(args: &JoinArgs, token: &JoinToken, layout: &Layout, plan: &Plan) -> anyhow::Result<()> {
+    let first_member = token
+        .urls
+        .first()
+        .map_or("", |url| url.trim_start_matches("https://"));
+    let addresses = match token.role {
+        MachineRole::Node => Some(args.machine.addresses(first_member)?),
+        MachineRole::Agent => None,
+    };
+    let former_agent = args.machine.agent().and_then(|_| layout.agent_token());
+    let mut machine = JoinMachine {
+        name: args.machine.name()?,
+        node: addresses.as_ref().map(|addresses| JoiningNode {
+            incarnation: plan.incarnation.clone(),
+            peer: addresses.advertise_peer.clone(),
+            http: addresses.advertise_http.clone(),
+        }),
+        agent_token: args.machine.agent().map(|_| plan.agent_token.clone()),
+        replaces: args.replace.clone(),
+    };
+
+    let mut checks = Checks::of_machine(layout, addresses.as_ref(), args.machine.agent());
+    let cluster = check_cluster(token, &mut machine, former_agent.as_deref(), &mut checks).await;
+    if let Err(error) = &cluster {
+        checks.fail(format!("{error:#}"));
+    }
+    checks.finish()?;
+    let cluster = cluster?;
+
+    if let Some(former) = &former_agent
+        && machine.agent_token.as_ref() != Some(former)
+    {
+        args.machine.require_set_aside(
+            "this machine has the homes of an agent that the cluster does not know: it was replaced, belongs to another \
+             cluster, or is newer than a restored backup. They may have changes that no save has",
+        )?;
+        layout.set_agent_aside()?;
+    }
+    plan.store(layout)?;
+    let joined = cluster
+        .client
+        .join_machine(&machine)
+        .await
+        .context("this machine has not joined yet")?;
+    output::note(&format!("the name of this machine is {}", joined.name));
+
+    layout.write_ca(&cluster.ca)?;
+    if let Some((runtime, token)) = args.machine.agent().zip(machine.agent_token.as_deref()) {
+        if runtime == AgentRuntime::Docker {
+            systemd::allow_docker(layout)?;
+        }
+        layout.write_agent_files(&AgentSettings {
+            id: &joined.name,
+            runtime,
+            servers: &joined.urls,
+            token,
+        })?;
+    }
+    if let Some((node, addresses)) = joined.node.zip(addresses) {
+        layout.node_data.set_aside()?;
+        layout.node_data.write(
+            key_files::KEYRING,
+            &serde_json::to_string(&node.admission.keyring)?,
+        )?;
+        layout
+            .node_data
+            .write(ADMISSION, &serde_json::to_string(&node.admission)?)?;
+        layout.write_node_file(node.id, &addresses)?;
+    }
+    Ok(())
+}
+
+/// Verifies the cluster, and checks this machine with each member that runs. Keeps the former agent if the cluster knows it.
+async fn check_cluster(
+    token: &JoinToken,
+    machine: &mut JoinMachine,
+    former_agent: Option<&str>,
+    checks: &mut Checks,
+) -> anyhow::Result<VerifiedCluster> {
+    let cluster = token.verify_cluster().await?;
+    if let Some(former) = former_agent
+        && is_valid(&cluster.client, former).await?
+    {
+        machine.agent_token = Some(former.to_owned());
+    }
+    let first = cluster.client.check_machine(machine).await.map_err(|error| match error.tls_failure() {
+        Some(_) => anyhow::anyhow!(
+            "sent no secret, because the certificate of the node is not valid. Either the clock of this machine is wrong, or \
+             another server has the address of the cluster"
+        ),
+        None => error.into(),
+    })?;
+    for url in &first.members {
+        let member = token.client(std::slice::from_ref(url), &cluster.ca)?;
+        checks.check_member(url, &member, machine).await;
+    }
+    Ok(cluster)
+}
+
+/// Returns whether the cluster accepts an API token.
+pub(super) async fn is_valid(client: &Client, token: &str) -> anyhow::Result<bool> {
+    match client.with_token(token)?.cluster().await {
+        Err(error) if error.code() == Some(Code::Unauthenticated) => Ok(false),
+        Err(error) if error.code() != Some(Code::Forbidden) => Err(error.into()),
+        Ok(_) | Err(_) => Ok(true),
+    }
+}

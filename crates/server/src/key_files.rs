@@ -1,0 +1,56 @@
+//! Files in the data folder of a node that issues its own certificate.
+//!
+//! | file | content | reader |
+//! | --- | --- | --- |
+//! | `keyring.json` | copy of the keyring in the log | the node, which needs it to reach the others before it has the log |
+//! | `ca.pem` | certificate of the current CA | the command line of root |
+//! | `root-login.json` | addresses of the members, and a token of an admin | the command line of root |
+
+use std::io;
+use std::path::Path;
+
+use regent_linux::files;
+use regent_types::keys::Keyring;
+use serde::{Deserialize, Serialize};
+
+/// Name of the file with the keyring.
+pub const KEYRING: &str = "keyring.json";
+/// Name of the file with the certificate of the CA.
+pub const CA: &str = "ca.pem";
+const ROOT_LOGIN: &str = "root-login.json";
+
+/// Cluster secret of nodes with a keyring. It is public: their certificates already prove that they have the key of the CA, and a
+/// second secret would be in the same file.
+pub const NO_CLUSTER_SECRET: &str = "the certificates authenticate the nodes";
+
+/// Returns the keyring, or `None` if the folder has none.
+pub fn read_keyring(data: &Path) -> io::Result<Option<Keyring>> {
+    files::read_json(&data.join(KEYRING))
+}
+
+/// Replaces the keyring and the certificate of its CA, durably.
+pub fn write_keyring(data: &Path, keyring: &Keyring) -> io::Result<()> {
+    files::write_json(&data.join(KEYRING), keyring)?;
+    // The certificate comes last, and only as a copy: a former one still verifies the nodes.
+    files::write_synced(&data.join(CA), keyring.ca.certificate.as_bytes())
+}
+
+/// Login for each program that can read the data folder. That folder has the keys of the cluster anyway.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RootLogin {
+    /// Base URLs of the members, beginning with this node.
+    pub urls: Vec<String>,
+    /// API token of an admin.
+    pub token: String,
+}
+
+impl RootLogin {
+    /// Returns `None` until the node has first served.
+    pub fn read(data: &Path) -> io::Result<Option<Self>> {
+        files::read_json(&data.join(ROOT_LOGIN))
+    }
+
+    pub(crate) fn write(&self, data: &Path) -> io::Result<()> {
+        files::write_json(&data.join(ROOT_LOGIN), self)
+    }
+}

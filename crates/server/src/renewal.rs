@@ -1,0 +1,39 @@
+//! Renews the keys, certificates and tokens that would otherwise expire (decision 0054).
+//!
+//! - `keyring`: each node stores the CA of the log, and takes its steps of a rotation.
+//! - `root_login`: each node keeps a valid token for the root user of its machine.
+//! - `browser_certificate` and `acme`: the leader orders the certificate for browsers.
+//!
+//! A node renews its own certificate without the log, in `regent-tls`. Everything is renewed after half of its lifetime.
+
+pub(crate) mod acme;
+mod browser_certificate;
+mod keyring;
+mod root_login;
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::app::AppState;
+
+/// Interval at which each task looks for work.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Runs until it is dropped.
+pub(crate) async fn run(app: AppState) {
+    tokio::join!(
+        keyring::run(&app),
+        root_login::run(&app),
+        browser_certificate::run(&app)
+    );
+}
+
+/// Reads or writes files of the data folder on a thread that may block.
+async fn in_data_folder<T: Send + 'static>(
+    app: &AppState,
+    work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let data = app.options().data.clone();
+    tokio::task::spawn_blocking(move || work(&data)).await?
+}

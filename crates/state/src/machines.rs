@@ -1,0 +1,305 @@
+//! Machines that `regent init` and `regent join` set up: a member and an agent that share a name, or one of the two.
+//!
+//! One operation uses up the join token, removes the machine that is replaced, and adds the new one. So an interrupted `join` has
+//! either changed nothing, or only needs to ask for its result again. It proves that with the secrets that it has chosen before.
+//!
+//! Invariant: a new machine inherits neither the node id nor the agent id of another one, which may only be cut off.
+
+use std::sync::Arc;
+
+use regent_types::{AgentId, NodeId, TokenId};
+use serde::{Deserialize, Serialize};
+
+use crate::agents;
+use crate::homes::saves::stores::removal;
+use crate::limits::MAX_TOKENS;
+use crate::members::{self, ADMIT_RETRY_TIMEOUT_MS, AdmitMember};
+use crate::outcome::{Applied, Outcome, Rejection, check_limit};
+use crate::policy::Permission;
+use crate::record::{JoinScope, Member, Subject, TokenFields};
+use crate::sessions::hosts;
+use crate::state::State;
+use crate::store::tables::EventKind;
+use crate::store::txn::Txn;
+use crate::tokens::{self, CreateToken};
+
+/// Arguments of [`Operation::JoinMachine`](crate::Operation::JoinMachine).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinMachine {
+    /// SHA-256 of the join token.
+    pub token: [u8; 32],
+    /// Name that the machine asks for.
+    pub name: AgentId,
+    /// Its node.
+    pub node: Option<NewNode>,
+    /// Id and SHA-256 of the token for its agent. If an agent already has that token, as after a restore, the machine keeps it.
+    pub agent_token: Option<(TokenId, [u8; 32])>,
+    /// Name of the machine to remove. The proposing node has checked that its member is unreachable.
+    pub replaces: Option<AgentId>,
+}
+
+impl JoinMachine {
+    fn agent_hash(&self) -> Option<&[u8; 32]> {
+        self.agent_token.as_ref().map(|(_, hash)| hash)
+    }
+}
+
+/// See [`AdmitMember`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the fields are those of `AdmitMember`")]
+pub struct NewNode {
+    pub incarnation: [u8; 16],
+    pub peer: String,
+    pub http: String,
+}
+
+impl State {
+    /// Returns the member on the machine with this name.
+    pub fn member_named(&self, name: &AgentId) -> Option<&Arc<Member>> {
+        self.members()
+            .values()
+            .find(|member| member.is_live() && member.name.as_ref() == Some(name))
+    }
+
+    /// Returns the name for a machine: that of the agent with its token, or else `wanted`, with a number if that is taken.
+    pub fn name_for_machine(&self, wanted: &AgentId, agent_token: Option<&[u8; 32]>) -> AgentId {
+        if let Some(agent) = agent_token.and_then(|hash| self.agent_with_token(hash)) {
+            return agent.clone();
+        }
+        let mut name = wanted.clone();
+        let mut number = 1_u32;
+        // Ends, because the number of agents, tokens, homes and members is finite.
+        while members::is_name_taken(self, &name) {
+            number += 1;
+            name = AgentId::new(format!("{:.100}-{number}", wanted.as_str()))
+                .expect("a shortened id has room for a number");
+        }
+        name
+    }
+
+    fn agent_with_token(&self, hash: &[u8; 32]) -> Option<&AgentId> {
+        match &self.token_by_hash(hash)?.subject {
+            Subject::Agent(agent) => Some(agent),
+            Subject::User(_) | Subject::Join(_) => None,
+        }
+    }
+
+    /// Returns the name of the machine if it has already joined.
+    pub fn joined_machine(&self, op: &JoinMachine) -> Option<&AgentId> {
+        let Some(node) = &op.node else {
+            let own = self.agent_with_token(op.agent_hash()?)?;
+            let has_to_replace = op.replaces.as_ref().is_some_and(|dead| {
+                self.member_named(dead).is_some() || (dead != own && self.agent(dead).is_some())
+            });
+            return if has_to_replace { None } else { Some(own) };
+        };
+        let mut members = self.members().values();
+        members
+            .find(|member| member.is_live() && member.incarnation == node.incarnation)?
+            .name
+            .as_ref()
+    }
+
+    /// Checks that a machine may join, or may ask for the result of its join again. `now` is cluster time.
+    pub fn check_join(&self, op: &JoinMachine, now: u64) -> Result<(), Rejection> {
+        let joined = self.joined_machine(op);
+        if joined.is_some_and(|name| self.may_repeat(op, name, now)) {
+            return Ok(());
+        }
+        let (_, scope) = self
+            .join_token(&op.token, now)
+            .ok_or(Rejection::Unauthenticated)?;
+        let name = self.name_for_machine(&op.name, op.agent_hash());
+        check_scope(scope, op, &name)?;
+        if joined.is_some() {
+            return Ok(());
+        }
+
+        if let Some(dead) = &op.replaces {
+            self.check_replaceable(dead, &name)?;
+        }
+        if let Some(node) = &op.node {
+            self.check_new_node(node, &name, op.replaces.as_ref())?;
+        }
+        if let Some((id, hash)) = &op.agent_token
+            && self.agent_with_token(hash).is_none()
+        {
+            check_limit(self.tokens().len(), MAX_TOKENS, "API tokens")?;
+            if self.token(id).is_some() || self.token_by_hash(hash).is_some() {
+                return Err(Rejection::invalid("agentToken", "is in use; choose another one"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if a machine that has joined needs no other join token to get its result.
+    fn may_repeat(&self, op: &JoinMachine, name: &AgentId, now: u64) -> bool {
+        // The caller has the token of the agent, and the result contains no secret.
+        if op.node.is_none() {
+            return true;
+        }
+        // The result has the keys of the cluster, and a used join token stays in the history of a shell.
+        self.member_named(name).is_some_and(|member| {
+            member.admitted_by == Some(op.token) && now < member.since.plus(ADMIT_RETRY_TIMEOUT_MS).0
+        })
+    }
+
+    fn check_replaceable(&self, dead: &AgentId, newcomer: &AgentId) -> Result<(), Rejection> {
+        let agent = self.agent(dead);
+        let reason = if agent.is_none() && self.member_named(dead).is_none() {
+            format!(
+                "the cluster has no machine {dead}; join without --replace, with a token from `regent cluster add`"
+            )
+        } else if dead != newcomer && agent.is_some_and(|agent| agent.is_online()) {
+            format!(
+                "the agent of machine {dead} is online; run `regent leave` there, or try again in a minute if it has just died"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Rejection::WrongState(reason))
+    }
+
+    fn check_new_node(
+        &self,
+        node: &NewNode,
+        name: &AgentId,
+        dead: Option<&AgentId>,
+    ) -> Result<(), Rejection> {
+        let replaced = dead
+            .and_then(|dead| self.member_named(dead))
+            .map(|member| member.id);
+        let mut staying = self
+            .members()
+            .values()
+            .filter(|member| member.is_live() && Some(member.id) != replaced);
+        if let Some(other) =
+            staying.find(|member| member.peer == node.peer || member.name.as_ref() == Some(name))
+        {
+            return Err(Rejection::WrongState(format!(
+                "node {0} has the address or the name of this machine; if it is dead, replace it (`regent cluster add \
+                 --replace`) or remove it (`regent cluster remove {0}`)",
+                other.id
+            )));
+        }
+        match replaced {
+            Some(_) => Ok(()),
+            None => members::check_room(self),
+        }
+    }
+}
+
+fn check_scope(scope: &JoinScope, op: &JoinMachine, name: &AgentId) -> Result<(), Rejection> {
+    let is_allowed = match scope {
+        JoinScope::Node => op.replaces.is_none(),
+        JoinScope::Agent(_) => {
+            op.replaces.is_none() && op.node.is_none() && scope.admits_agent(name.as_str())
+        }
+        JoinScope::ReplacingNode(dead) => op.replaces.as_ref() == Some(dead),
+        JoinScope::ReplacingAgent(dead) => op.replaces.as_ref() == Some(dead) && op.node.is_none(),
+        JoinScope::Console => false,
+    };
+    if is_allowed {
+        return Ok(());
+    }
+    Err(Rejection::Forbidden(format!(
+        "this join token is for {scope}; pass the same --replace to `regent cluster add` and to `regent join`, and use a token \
+         without --agent for a node"
+    )))
+}
+
+/// Adds a machine. [`State::joined_machine`] then returns its name.
+pub(crate) fn join(txn: &mut Txn<'_>, op: &JoinMachine) -> Applied {
+    txn.authorize(Permission::ActAsCluster)?;
+    txn.state().check_join(op, txn.now().0)?;
+    if txn.state().joined_machine(op).is_none() {
+        // Choose the name while that of the dead machine is still taken.
+        let name = txn.state().name_for_machine(&op.name, op.agent_hash());
+        if let Some(dead) = &op.replaces {
+            remove_dead(txn, dead, &name)?;
+        }
+        if let Some(node) = &op.node {
+            add_member(txn, node, &name, op.token);
+        }
+        if let Some(token) = &op.agent_token {
+            add_agent_token(txn, &name, token)?;
+        }
+    }
+    if let Some((used, _)) = txn.state().join_token(&op.token, txn.now().0) {
+        let used = used.clone();
+        tokens::revoke(txn, &used, "used by a machine");
+    }
+    Ok(Outcome::Done)
+}
+
+/// Removes a machine that does not answer. It may still run, so its exclusive sessions wait for the end of its host lease.
+fn remove_dead(txn: &mut Txn<'_>, name: &AgentId, newcomer: &AgentId) -> Result<(), Rejection> {
+    // The member comes first: its removal is the only step that can still be rejected, for the last copy of a save.
+    if let Some(id) = txn.state().member_named(name).map(|member| member.id) {
+        removal::retire_member(txn, id, &[id])?;
+    }
+    // The machine replaces itself, because only its node has lost its data.
+    if name == newcomer {
+        return Ok(());
+    }
+    if txn.state().agent(name).is_some() {
+        let powered_off = false;
+        hosts::declare_lost(txn, name, powered_off)?;
+        let force = true;
+        agents::delete(txn, name, force)?;
+    }
+    // An agent that has never started has a token, but no record.
+    tokens::revoke_all(txn, &Subject::Agent(name.clone()), |_| true);
+    Ok(())
+}
+
+fn add_member(txn: &mut Txn<'_>, node: &NewNode, name: &AgentId, token: [u8; 32]) {
+    let mut id = NodeId(1);
+    while txn.state().member(&id).is_some() {
+        id.0 += 1;
+    }
+    let admitted = AdmitMember {
+        id,
+        incarnation: node.incarnation,
+        peer: node.peer.clone(),
+        http: node.http.clone(),
+        token: Some(token),
+    };
+    let mut member = members::new_member(txn, &admitted);
+    member.name = Some(name.clone());
+    txn.put(EventKind::MemberAdded, member);
+}
+
+/// Gives the agent of a machine a token that never expires, unless it has this one already.
+fn add_agent_token(txn: &mut Txn<'_>, name: &AgentId, (id, hash): &(TokenId, [u8; 32])) -> Applied {
+    if txn.state().agent_with_token(hash).is_some() {
+        return Ok(Outcome::Stale);
+    }
+    let token = CreateToken {
+        id: id.clone(),
+        hash: *hash,
+        subject: Subject::Agent(name.clone()),
+        description: "made when its machine joined".to_owned(),
+        ttl_ms: None,
+        login: None,
+        is_permanent: false,
+        optional: TokenFields::default(),
+    };
+    tokens::insert(txn, &token)
+}
+
+/// Gives the member that `regent init` has created its name, and the agent beside it a token. Idempotent.
+pub(crate) fn name_first(
+    txn: &mut Txn<'_>,
+    id: NodeId,
+    name: &AgentId,
+    agent_token: Option<&(TokenId, [u8; 32])>,
+) -> Applied {
+    txn.authorize(Permission::ActAsCluster)?;
+    let mut member = members::find(txn, id)?;
+    if let Some(token) = agent_token {
+        add_agent_token(txn, name, token)?;
+    }
+    member.name = Some(name.clone());
+    Ok(txn.put(EventKind::MemberUpdated, member).into())
+}
