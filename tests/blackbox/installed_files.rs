@@ -7,7 +7,7 @@ use regent_harness::require_programs;
 
 /// Units with their maximum exposure level in `systemd-analyze security`, from 0 to 100. The agent needs more access, since
 /// it builds sandboxes and its sessions can run any program.
-const UNITS: [(&str, u32); 2] = [("regent.service", 15), ("regent-agent@.service", 40)];
+const UNITS: [(&str, u32); 2] = [("regent.service", 17), ("regent-agent@.service", 40)];
 
 fn regent(args: &[&str]) -> (Option<i32>, String, String) {
     let output = regent_harness::regent_command()

@@ -162,8 +162,9 @@ async fn systemd_runs_a_node_and_an_agent() {
     };
     for line in [
         &format!("Uid: {user} {user} {user} {user}")[..],
-        "CapEff: 0000000000000000",
-        "CapBnd: 0000000000000000",
+        // Only CAP_NET_BIND_SERVICE.
+        "CapEff: 0000000000000400",
+        "CapBnd: 0000000000000400",
         "NoNewPrivs: 1",
         "Seccomp: 2",
     ] {
