@@ -101,6 +101,7 @@ deb() {
   install -D -t "$deb/usr/bin" "$root/regent"
   install -D -m 0644 -t "$deb/usr/lib/systemd/system" deploy/systemd/*.service
   install -D -m 0644 $source/needrestart.conf "$deb/etc/needrestart/conf.d/regent.conf"
+  install -D -m 0644 $source/logrotate.conf "$deb/etc/logrotate.d/regent"
   install -D -m 0644 -t "$share/man/man1" "$root"/man/man1/*
   gzip -9n "$share"/man/man1/*
   install -D -m 0644 "$root/completions/regent.bash" "$share/bash-completion/completions/regent"
@@ -112,7 +113,7 @@ deb() {
   cp -r "$root/deploy" "$docs/sbom.cdx.json" "$share/regent"
 
   install -D -t "$deb/DEBIAN" $source/{postinst,prerm,postrm}
-  echo /etc/needrestart/conf.d/regent.conf > "$deb/DEBIAN/conffiles"
+  printf '%s\n' /etc/logrotate.d/regent /etc/needrestart/conf.d/regent.conf > "$deb/DEBIAN/conffiles"
   (cd "$deb" && find usr -type f -exec md5sum {} + | LC_ALL=C sort -k 2) > "$deb/DEBIAN/md5sums"
   sed "s/@VERSION@/$version/; s/@ARCH@/$arch/; s/@SIZE@/$(du -sk --apparent-size "$deb/usr" | cut -f 1)/" \
     $source/control > "$deb/DEBIAN/control"
