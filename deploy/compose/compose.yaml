@@ -6,7 +6,7 @@
 # agent.yaml runs the agent on another machine.
 #
 # Variables:
-#   REGENT_CLUSTER  folder that `regent cert cluster` created. Its subfolders for nodes and agent must belong to user 65532.
+#   REGENT_CLUSTER  folder with the subfolders `nodes` and `agent`, which must belong to user 65532.
 #   DOCKER_GROUP    group of the engine's socket: `stat -c %g /var/run/docker.sock`
 #
 # Other files:
@@ -24,8 +24,12 @@ x-regent: &regent
   # Longer than the graceful shutdown of a node or agent.
   stop_grace_period: 20s
 
-# The initial members. Nodes that are added later join the cluster instead.
-x-members: &members 1=node-1:7000,2=node-2:7000,3=node-3:7000
+# Settings that create the cluster. Nodes that are added later need only a join token.
+x-first-start: &first-start
+  REGENT_MEMBERS: 1=node-1:7000,2=node-2:7000,3=node-3:7000
+  REGENT_TLS_CA: /etc/regent/ca.pem
+  REGENT_TLS_CA_KEY: /etc/regent/ca.key
+  REGENT_BOOTSTRAP_TOKEN_FILE: /etc/regent/admin.token
 
 services:
   node-1:
@@ -33,13 +37,14 @@ services:
     command: [server]
     env_file: nodes.env
     environment:
+      <<: *first-start
       REGENT_NODE_ID: "1"
-      REGENT_MEMBERS: *members
       REGENT_ADVERTISE_PEER: node-1:7000
       REGENT_ADVERTISE_HTTP: https://node-1:8000
+      REGENT_TLS_HOSTS: ${REGENT_ADDRESS:-127.0.0.1}
     volumes:
       - node-1:/data
-      - ${REGENT_CLUSTER:-./cluster}/node-1:/etc/regent:ro
+      - ${REGENT_CLUSTER:-./cluster}/nodes:/etc/regent:ro
     # Clients connect to https://localhost:8000. Any node can serve all requests. To let agents on other machines
     # connect, set REGENT_ADDRESS to this machine's address.
     ports: ["${REGENT_ADDRESS:-127.0.0.1}:${REGENT_PORT:-8000}:8000"]
@@ -49,26 +54,26 @@ services:
     command: [server]
     env_file: nodes.env
     environment:
+      <<: *first-start
       REGENT_NODE_ID: "2"
-      REGENT_MEMBERS: *members
       REGENT_ADVERTISE_PEER: node-2:7000
       REGENT_ADVERTISE_HTTP: https://node-2:8000
     volumes:
       - node-2:/data
-      - ${REGENT_CLUSTER:-./cluster}/node-2:/etc/regent:ro
+      - ${REGENT_CLUSTER:-./cluster}/nodes:/etc/regent:ro
 
   node-3:
     <<: *regent
     command: [server]
     env_file: nodes.env
     environment:
+      <<: *first-start
       REGENT_NODE_ID: "3"
-      REGENT_MEMBERS: *members
       REGENT_ADVERTISE_PEER: node-3:7000
       REGENT_ADVERTISE_HTTP: https://node-3:8000
     volumes:
       - node-3:/data
-      - ${REGENT_CLUSTER:-./cluster}/node-3:/etc/regent:ro
+      - ${REGENT_CLUSTER:-./cluster}/nodes:/etc/regent:ro
 
   # Runs sessions as containers of this engine. Access to the socket is equivalent to root on this machine.
   agent:

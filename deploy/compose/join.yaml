@@ -2,7 +2,7 @@
 #
 #   docker-compose -f deploy/compose/compose.yaml -f deploy/compose/join.yaml up -d node-4
 #
-# The first start reads the join token from REGENT_CLUSTER/node-4/join. Node ids are never reused: replace 4 by the next
+# The first start reads the join token from REGENT_CLUSTER/join-4. Node ids are never reused: replace 4 by the next
 # number for another node. docs/operations/install-compose.md describes all steps.
 version: "3.8"
 
@@ -22,13 +22,12 @@ services:
     env_file: nodes.env
     environment:
       REGENT_NODE_ID: "4"
-      REGENT_JOIN: https://node-1:8000,https://node-2:8000
       REGENT_JOIN_TOKEN_FILE: /etc/regent/join
       REGENT_ADVERTISE_PEER: node-4:7000
       REGENT_ADVERTISE_HTTP: https://node-4:8000
     volumes:
       - node-4:/data
-      - ${REGENT_CLUSTER:-./cluster}/node-4:/etc/regent:ro
+      - ${REGENT_CLUSTER:-./cluster}/join-4:/etc/regent/join:ro
 
   agent:
     environment:

@@ -3,11 +3,9 @@
 #   docker node update --label-add regent.node-4=yes MACHINE
 #   docker stack deploy -c deploy/swarm/stack.yaml -c deploy/swarm/join.yaml regent
 #
-# The first start reads the join token from REGENT_CLUSTER/node-4/join. Node ids are never reused: replace 4 by the next
+# The first start reads the join token from REGENT_CLUSTER/join-4. Node ids are never reused: replace 4 by the next
 # number for another node. docs/operations/install-swarm.md describes all steps.
 version: "3.8"
-
-x-own: &own {uid: "65532", gid: "65532", mode: 0400}
 
 services:
   # No longer started.
@@ -21,7 +19,6 @@ services:
     env_file: nodes.env
     environment:
       REGENT_NODE_ID: "4"
-      REGENT_JOIN: https://node-1:8000,https://node-2:8000
       REGENT_JOIN_TOKEN_FILE: /etc/regent/join
       REGENT_ADVERTISE_PEER: node-4:7000
       REGENT_ADVERTISE_HTTP: https://node-4:8000
@@ -30,12 +27,7 @@ services:
     stop_grace_period: 20s
     volumes: ["node-4:/data"]
     secrets:
-      - {<<: *own, source: cluster-secret, target: /etc/regent/cluster.secret}
-      - {<<: *own, source: admin-token, target: /etc/regent/admin.token}
-      - {<<: *own, source: node-4-join, target: /etc/regent/join}
-      - {<<: *own, source: node-4-cert, target: /etc/regent/node.pem}
-      - {<<: *own, source: node-4-key, target: /etc/regent/node.key}
-      - {<<: *own, source: node-4-ca, target: /etc/regent/ca.pem}
+      - {source: node-4-join, target: /etc/regent/join, uid: "65532", gid: "65532", mode: 0400}
     deploy:
       endpoint_mode: dnsrr
       placement: {constraints: ["node.labels.regent.node-4 == yes"]}
@@ -48,13 +40,4 @@ volumes:
 secrets:
   node-4-join:
     name: regent-node-4-join
-    file: ${REGENT_CLUSTER:-../cluster}/node-4/join
-  node-4-cert:
-    name: regent-node-4-cert.${REGENT_NODE_4_FILES:-1}
-    file: ${REGENT_CLUSTER:-../cluster}/node-4/node.pem
-  node-4-key:
-    name: regent-node-4-key.${REGENT_NODE_4_FILES:-1}
-    file: ${REGENT_CLUSTER:-../cluster}/node-4/node.key
-  node-4-ca:
-    name: regent-node-4-ca.${REGENT_NODE_4_FILES:-1}
-    file: ${REGENT_CLUSTER:-../cluster}/node-4/ca.pem
+    file: ${REGENT_CLUSTER:-../cluster}/join-4

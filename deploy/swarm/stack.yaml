@@ -7,13 +7,15 @@
 # node that has lost its data. `endpoint_mode: dnsrr` resolves a node's name to its container without a load balancer.
 # Settings are in nodes.env.
 #
-# REGENT_CLUSTER is the folder that `regent cert cluster` created. Swarm secrets are immutable, so their names contain a
-# number. After replacing the certificates of node 1, increase REGENT_NODE_1_FILES and deploy again. Then do the same
-# for nodes 2 and 3.
+# REGENT_CLUSTER/nodes contains the first CA and admin token. Keep these files unchanged: Swarm secrets are immutable.
 version: "3.8"
 
-# The initial members. Nodes that are added later join the cluster instead.
-x-members: &members 1=node-1:7000,2=node-2:7000,3=node-3:7000
+# Settings that create the cluster. Nodes that are added later need only a join token.
+x-first-start: &first-start
+  REGENT_MEMBERS: 1=node-1:7000,2=node-2:7000,3=node-3:7000
+  REGENT_TLS_CA: /etc/regent/ca.pem
+  REGENT_TLS_CA_KEY: /etc/regent/ca.key
+  REGENT_BOOTSTRAP_TOKEN_FILE: /etc/regent/admin.token
 
 x-own: &own {uid: "65532", gid: "65532", mode: 0400}
 
@@ -24,22 +26,20 @@ x-node: &node
   read_only: true
   cap_drop: [ALL]
   stop_grace_period: 20s
+  secrets:
+    - {<<: *own, source: ca-cert, target: /etc/regent/ca.pem}
+    - {<<: *own, source: ca-key, target: /etc/regent/ca.key}
+    - {<<: *own, source: admin-token, target: /etc/regent/admin.token}
 
 services:
   node-1:
     <<: *node
     environment:
+      <<: *first-start
       REGENT_NODE_ID: "1"
-      REGENT_MEMBERS: *members
       REGENT_ADVERTISE_PEER: node-1:7000
       REGENT_ADVERTISE_HTTP: https://node-1:8000
     volumes: ["node-1:/data"]
-    secrets:
-      - &cluster-secret {<<: *own, source: cluster-secret, target: /etc/regent/cluster.secret}
-      - &admin-token {<<: *own, source: admin-token, target: /etc/regent/admin.token}
-      - {<<: *own, source: node-1-cert, target: /etc/regent/node.pem}
-      - {<<: *own, source: node-1-key, target: /etc/regent/node.key}
-      - {<<: *own, source: node-1-ca, target: /etc/regent/ca.pem}
     deploy: &deploy
       endpoint_mode: dnsrr
       placement: {constraints: ["node.labels.regent.node-1 == yes"]}
@@ -49,17 +49,11 @@ services:
   node-2:
     <<: *node
     environment:
+      <<: *first-start
       REGENT_NODE_ID: "2"
-      REGENT_MEMBERS: *members
       REGENT_ADVERTISE_PEER: node-2:7000
       REGENT_ADVERTISE_HTTP: https://node-2:8000
     volumes: ["node-2:/data"]
-    secrets:
-      - *cluster-secret
-      - *admin-token
-      - {<<: *own, source: node-2-cert, target: /etc/regent/node.pem}
-      - {<<: *own, source: node-2-key, target: /etc/regent/node.key}
-      - {<<: *own, source: node-2-ca, target: /etc/regent/ca.pem}
     deploy:
       <<: *deploy
       placement: {constraints: ["node.labels.regent.node-2 == yes"]}
@@ -67,17 +61,11 @@ services:
   node-3:
     <<: *node
     environment:
+      <<: *first-start
       REGENT_NODE_ID: "3"
-      REGENT_MEMBERS: *members
       REGENT_ADVERTISE_PEER: node-3:7000
       REGENT_ADVERTISE_HTTP: https://node-3:8000
     volumes: ["node-3:/data"]
-    secrets:
-      - *cluster-secret
-      - *admin-token
-      - {<<: *own, source: node-3-cert, target: /etc/regent/node.pem}
-      - {<<: *own, source: node-3-key, target: /etc/regent/node.key}
-      - {<<: *own, source: node-3-ca, target: /etc/regent/ca.pem}
     deploy:
       <<: *deploy
       placement: {constraints: ["node.labels.regent.node-3 == yes"]}
@@ -88,34 +76,9 @@ volumes:
   node-3:
 
 secrets:
-  cluster-secret:
-    file: ${REGENT_CLUSTER:-../cluster}/cluster.secret
+  ca-cert:
+    file: ${REGENT_CLUSTER:-../cluster}/nodes/ca.pem
+  ca-key:
+    file: ${REGENT_CLUSTER:-../cluster}/nodes/ca.key
   admin-token:
-    file: ${REGENT_CLUSTER:-../cluster}/admin.token
-  node-1-cert:
-    name: regent-node-1-cert.${REGENT_NODE_1_FILES:-1}
-    file: ${REGENT_CLUSTER:-../cluster}/node-1/node.pem
-  node-1-key:
-    name: regent-node-1-key.${REGENT_NODE_1_FILES:-1}
-    file: ${REGENT_CLUSTER:-../cluster}/node-1/node.key
-  node-1-ca:
-    name: regent-node-1-ca.${REGENT_NODE_1_FILES:-1}
-    file: ${REGENT_CLUSTER:-../cluster}/node-1/ca.pem
-  node-2-cert:
-    name: regent-node-2-cert.${REGENT_NODE_2_FILES:-1}
-    file: ${REGENT_CLUSTER:-../cluster}/node-2/node.pem
-  node-2-key:
-    name: regent-node-2-key.${REGENT_NODE_2_FILES:-1}
-    file: ${REGENT_CLUSTER:-../cluster}/node-2/node.key
-  node-2-ca:
-    name: regent-node-2-ca.${REGENT_NODE_2_FILES:-1}
-    file: ${REGENT_CLUSTER:-../cluster}/node-2/ca.pem
-  node-3-cert:
-    name: regent-node-3-cert.${REGENT_NODE_3_FILES:-1}
-    file: ${REGENT_CLUSTER:-../cluster}/node-3/node.pem
-  node-3-key:
-    name: regent-node-3-key.${REGENT_NODE_3_FILES:-1}
-    file: ${REGENT_CLUSTER:-../cluster}/node-3/node.key
-  node-3-ca:
-    name: regent-node-3-ca.${REGENT_NODE_3_FILES:-1}
-    file: ${REGENT_CLUSTER:-../cluster}/node-3/ca.pem
+    file: ${REGENT_CLUSTER:-../cluster}/nodes/admin.token

@@ -106,20 +106,17 @@ sessions:
     default: {ephemeral-storage: 10Gi}
     defaultRequest: {ephemeral-storage: 64Mi}
 
-# Certificates that the chart issues. Changes apply when `revision` increases.
+# Certificates that the nodes issue and renew themselves.
 certificates:
-  # Increase it to renew the certificates of all nodes. The CA, which is valid for ten years, stays.
-  revision: 1
-  days: 1825
   # Further names and addresses at which clients reach the nodes, without wildcards.
   extraNames: []
   extraAddresses: []
 
-# Names of your own Secrets, in place of generated ones. `cluster` and `nodes` belong together.
+# Names of your own Secrets, in place of generated ones.
 existingSecrets:
-  # Keys: cluster.secret, admin.token, ca.pem
+  # Keys: admin.token, ca.pem, ca.key. With `nodes`, cluster.secret replaces ca.key.
   cluster: ""
-  # One for each pod, such as [regent-0, regent-1, regent-2]. Keys: tls.crt, tls.key
+  # Your own certificate for each pod, such as [regent-0, regent-1, regent-2]. Keys: tls.crt, tls.key
   nodes: []
   # Replaces the Job that requests the agent's token. Keys: token, ca.pem
   agent: ""

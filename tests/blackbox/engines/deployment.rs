@@ -37,41 +37,28 @@ pub(crate) fn manual_commands(page: &str, section: &str, index: usize) -> String
         .to_owned()
 }
 
-/// Creates the cluster folder with the command from the manual, plus a folder for the agent. Replaces the certificates
-/// if the folder exists. `nodes` contains the values of `--node`.
-pub(crate) fn cluster_folder(root: &Path, nodes: &[String]) -> PathBuf {
+/// Creates the folders `cluster/nodes` and `cluster/agent` as the manual does. Returns the path of `cluster`.
+pub(crate) fn cluster_folder(root: &Path) -> PathBuf {
     let cluster = root.join("cluster");
+    let nodes = cluster.join("nodes");
     let agent = cluster.join("agent");
-    if !cluster.exists() {
-        std::fs::create_dir_all(&agent).unwrap();
-        let token = cluster.join("admin.token");
-        std::fs::write(&token, ADMIN_TOKEN).unwrap();
-        std::fs::set_permissions(&token, Permissions::from_mode(0o600)).unwrap();
-        std::fs::set_permissions(&agent, Permissions::from_mode(0o700)).unwrap();
-    }
     let output = Command::new(regent_harness::regent())
-        .args(["cert", "cluster", "--out"])
-        .arg(&cluster)
-        .args(nodes.iter().flat_map(|node| ["--node", node]))
+        .args(["ca", "--out"])
+        .arg(&nodes)
         .stdin(Stdio::null())
         .output()
         .unwrap();
     assert!(output.status.success(), "{output:?}");
-    std::fs::copy(cluster.join("ca/ca.pem"), agent.join("ca.pem")).unwrap();
-    let ids = nodes.iter().filter_map(|node| node.split('=').next());
-    let folders = ids.map(|id| cluster.join(format!("node-{id}")));
-    for folder in folders.chain([agent]) {
+    write_secret(&nodes.join("admin.token"), ADMIN_TOKEN);
+    std::fs::create_dir(&agent).unwrap();
+    std::fs::copy(nodes.join("ca.pem"), agent.join("ca.pem")).unwrap();
+    for folder in [nodes, agent] {
         for entry in std::fs::read_dir(&folder).unwrap() {
             give_to_image_user(&entry.unwrap().path());
         }
         give_to_image_user(&folder);
     }
     cluster
-}
-
-/// Returns the `--node` values for compose and Swarm.
-pub(crate) fn node_flags() -> Vec<String> {
-    (1..=3).map(|id| format!("{id}=node-{id}")).collect()
 }
 
 /// Writes a secret file that only the image's user can read.
@@ -232,7 +219,7 @@ pub(crate) async fn assert_session_opens(engine: &Engine, node: &str, cluster: &
     let _forward = in_network(regent_harness::regent())
         .args(["session", "port-forward", session, "18080:8080"])
         .env("REGENT_URL", "https://127.0.0.1:8000")
-        .env("REGENT_CA_FILE", cluster.join("ca/ca.pem"))
+        .env("REGENT_CA_FILE", cluster.join("agent/ca.pem"))
         .env("REGENT_TOKEN", ADMIN_TOKEN)
         .stdout(Stdio::null())
         .spawn()

@@ -4,7 +4,7 @@ use std::process::{Command, Stdio};
 
 use regent_harness::docker::Engine;
 
-use crate::engines::deployment::{cluster_folder, deploy, node_flags, wait_until_serving};
+use crate::engines::deployment::{cluster_folder, deploy, wait_until_serving};
 
 /// Image name that the files in `deploy/` use.
 pub(crate) const TAG: &str = "regent:0.1.0";
@@ -56,7 +56,7 @@ async fn image_runs_a_node_unprivileged_and_read_only() {
     let engine = &Engine::start();
     build(&engine.host);
     let folder = tempfile::tempdir().unwrap();
-    let config = cluster_folder(folder.path(), &node_flags()).join("node-1");
+    let config = cluster_folder(folder.path()).join("nodes");
     assert_eq!(
         engine.docker(&["inspect", "--format", "{{.Config.User}}", TAG]),
         "65532:65532"
@@ -86,14 +86,15 @@ async fn image_runs_a_node_unprivileged_and_read_only() {
     let node: &[&str] = &[
         "--volume",
         &mount,
+        "--env=REGENT_DATA=/data",
         TAG,
         "server",
         "--node-id=1",
-        "--data=/data",
         "--http=127.0.0.1:8000",
         "--peer=127.0.0.1:7000",
         "--members=1=127.0.0.1:7000",
-        "--cluster-secret-file=/etc/regent/cluster.secret",
+        "--tls-ca=/etc/regent/ca.pem",
+        "--tls-ca-key=/etc/regent/ca.key",
         "--bootstrap-token-file=/etc/regent/admin.token",
     ];
     engine.docker(&[run, hardened, node].concat());

@@ -9,16 +9,17 @@ use regent_harness::{eventually, require_programs};
 
 use crate::engines::deployment::{
     ADMIN_TOKEN, assert_session_opens, assert_tls_only, cluster_folder, create_running_session,
-    delete_session, deploy, group_of, manual_commands, node_flags, register_agent, run_regent,
-    wait_for_members, wait_for_voter, wait_until_serving,
+    delete_session, deploy, group_of, manual_commands, register_agent, run_regent, wait_for_members,
+    wait_for_voter, wait_until_serving,
 };
 use crate::engines::image;
 
 /// Code blocks of `docs/operations/install-compose.md`: section, and index within the section.
-const MANUAL_BLOCKS: [(&str, usize); 4] = [
+const MANUAL_BLOCKS: [(&str, usize); 5] = [
     ("## Start the cluster", 0),
     ("## Replace a node that lost its volume", 0),
     ("## Replace a node that lost its volume", 1),
+    ("## Replace the keys", 0),
     ("## Recover when one volume is left", 0),
 ];
 
@@ -51,19 +52,15 @@ impl Project<'_> {
         output_of(self.command("docker-compose").arg("--file").arg(file).args(args))
     }
 
-    /// Runs one of [`MANUAL_BLOCKS`]. Aliases and the token that earlier blocks set also apply.
+    /// Runs one of [`MANUAL_BLOCKS`]. Aliases that earlier blocks set also apply.
     fn run_manual(&self, index: usize) -> String {
         let block = |index: usize| {
             let (section, index) = MANUAL_BLOCKS[index];
             manual_commands("install-compose.md", section, index)
         };
         let before = (0..index).map(block).collect::<Vec<_>>().join("\n");
-        let is_setting = |line: &&str| {
-            ["alias ", "export REGENT_TOKEN"]
-                .iter()
-                .any(|start| line.trim().starts_with(start))
-        };
-        let settings: Vec<&str> = before.lines().filter(is_setting).collect();
+        let is_alias = |line: &&str| line.trim().starts_with("alias ");
+        let aliases: Vec<&str> = before.lines().filter(is_alias).collect();
         let folder = self
             .cluster
             .parent()
@@ -73,7 +70,7 @@ impl Project<'_> {
             "regent() {{ {} \"$@\"; }}\ndocker() {{ /usr/bin/docker \"$@\"; }}",
             regent_harness::regent()
         );
-        let script = [&prelude, &settings.join("\n"), &block(index)]
+        let script = [&prelude, &aliases.join("\n"), &block(index)]
             .map(String::as_str)
             .join("\n");
         output_of(self.command("sh").args(["-euc", &script]).current_dir(folder))
@@ -112,7 +109,7 @@ async fn compose_runs_a_cluster_and_removes_it() {
     let folder = tempfile::tempdir().unwrap();
     let project = Project {
         engine,
-        cluster: cluster_folder(folder.path(), &node_flags()),
+        cluster: cluster_folder(folder.path()),
         name: format!("compose{}", std::process::id()),
     };
     project.compose(&["up", "--detach", "node-1", "node-2", "node-3"]);
@@ -140,20 +137,6 @@ async fn compose_runs_a_cluster_and_removes_it() {
     wait_until_serving(engine, &containers[0], 3).await;
     delete_session(engine, &containers[2], &session).await;
 
-    // Replace the certificates with the same command. The nodes load them without a restart.
-    cluster_folder(folder.path(), &node_flags());
-    for node in &containers {
-        engine.docker(&["kill", "--signal", "HUP", node]);
-        eventually("new certificates", || async {
-            let logs = engine.docker_output(&["logs", node]).stderr;
-            String::from_utf8_lossy(&logs)
-                .contains("loaded new certificates")
-                .then_some(())
-        })
-        .await;
-    }
-    assert_serves_host_by_tls(&project).await;
-
     project.compose(&["down", "--volumes"]);
     assert_eq!(project.leftovers(), "");
 }
@@ -168,7 +151,7 @@ async fn compose_replaces_a_lost_node_and_recovers_from_one_volume() {
     std::os::unix::fs::symlink(deploy(""), folder.path().join("deploy")).unwrap();
     let project = Project {
         engine,
-        cluster: cluster_folder(folder.path(), &node_flags()),
+        cluster: cluster_folder(folder.path()),
         // The project name in the manual.
         name: "compose".to_owned(),
     };
@@ -190,17 +173,25 @@ async fn compose_replaces_a_lost_node_and_recovers_from_one_volume() {
     assert_eq!(replaced["clusterId"], old["clusterId"]);
     assert_eq!(project.container("node-3"), "", "the lost node was started again");
 
+    let ca_of_agent = || std::fs::read_to_string(project.cluster.join("agent/ca.pem")).unwrap();
+    let first_ca = ca_of_agent();
+    project.run_manual(3);
+    assert_ne!(ca_of_agent().trim(), first_ca.trim());
+
     // Lose all volumes but one.
     lose_node(&project, "node-2");
     let label = "label=com.docker.compose.service=node-4";
     engine.docker(&["rm", "--force", &engine.docker(&["ps", "-q", "--filter", label])]);
     engine.docker(&["volume", "rm", "compose_node-4"]);
-    project.run_manual(3);
+    project.run_manual(4);
     let node = project.container("node-1");
     let recovered = wait_for_members(engine, &node, &[1]).await;
     assert_ne!(recovered["clusterId"], old["clusterId"]);
     assert_tls_only(engine, &node);
     run_regent(engine, &node, &["agent", "get", "docker"]).unwrap();
+    // The node keeps the new CA, although its settings still name the first one.
+    let ca = run_regent(engine, &node, &["cluster", "ca"]).unwrap();
+    assert_eq!(ca, ca_of_agent().trim());
 
     project.compose(&["down", "--volumes", "--remove-orphans"]);
     engine.docker(&["volume", "rm", "compose_recovered"]);
@@ -219,7 +210,7 @@ fn lose_node(project: &Project<'_>, node: &str) {
 async fn assert_serves_host_by_tls(project: &Project<'_>) {
     let address = project.compose(&["port", "node-1", "8000"]);
     let trust = Trust {
-        ca: Some(project.cluster.join("ca/ca.pem")),
+        ca: Some(project.cluster.join("agent/ca.pem")),
         ..Trust::default()
     };
     let client = |scheme: &str| {

@@ -10,13 +10,13 @@ use serde_json::Value;
 
 use crate::engines::deployment::{
     assert_session_opens, assert_tls_only, cluster_folder, create_running_session, delete_session, deploy,
-    group_of, node_flags, regent_json, register_agent, run_regent, wait_for_members, wait_for_voter,
-    wait_until_serving, write_secret,
+    group_of, regent_json, register_agent, run_regent, wait_for_members, wait_for_voter, wait_until_serving,
+    write_secret,
 };
 use crate::engines::image;
 
-/// Runs `docker stack deploy` with these files and additional variables.
-fn deploy_stack(engine: &Engine, cluster: &Path, files: &[&str], variables: &[(&str, &str)]) {
+/// Runs `docker stack deploy` with these files.
+fn deploy_stack(engine: &Engine, cluster: &Path, files: &[&str]) {
     let socket = engine.host.trim_start_matches("unix://");
     let files = files
         .iter()
@@ -29,7 +29,6 @@ fn deploy_stack(engine: &Engine, cluster: &Path, files: &[&str], variables: &[(&
         .env("DOCKER_SOCKET", socket)
         .env("DOCKER_GROUP", group_of(socket))
         .env("REGENT_CLUSTER", cluster)
-        .envs(variables.iter().copied())
         .stdin(Stdio::null())
         .output()
         .unwrap();
@@ -74,7 +73,7 @@ async fn fault_4_swarm_stack_elects_one_leader_after_each_failure() {
     let engine = Engine::start();
     image::build(&engine.host);
     let folder = tempfile::tempdir().unwrap();
-    let cluster = cluster_folder(folder.path(), &node_flags());
+    let cluster = cluster_folder(folder.path());
     engine.docker(&[
         "swarm",
         "init",
@@ -94,14 +93,14 @@ async fn fault_4_swarm_stack_elects_one_leader_after_each_failure() {
         ]);
     }
     let first = ["swarm/stack.yaml"];
-    deploy_stack(&engine, &cluster, &first, &[]);
+    deploy_stack(&engine, &cluster, &first);
     let node = container(&engine, "node-1").await;
     wait_until_serving(&engine, &node, 3).await;
     assert_tls_only(&engine, &node);
 
     register_agent(&engine, &node, "swarm", &cluster);
     let all = ["swarm/stack.yaml", "swarm/agent.yaml"];
-    deploy_stack(&engine, &cluster, &all, &[]);
+    deploy_stack(&engine, &cluster, &all);
     let before = leader_elected(&engine, &node, 0).await;
     let session = create_running_session(&engine, &node).await;
 
@@ -122,33 +121,18 @@ async fn fault_4_swarm_stack_elects_one_leader_after_each_failure() {
     wait_until_serving(&engine, &node, 3).await;
     delete_session(&engine, &node, &session).await;
 
-    // New certificates for one node replace only that node's task.
-    let old = container(&engine, "node-2").await;
-    cluster_folder(folder.path(), &node_flags()[1..2]);
-    deploy_stack(&engine, &cluster, &all, &[("REGENT_NODE_2_FILES", "2")]);
-    eventually("another task of the node", || async {
-        (container(&engine, "node-2").await != old).then_some(())
-    })
-    .await;
-    wait_until_serving(&engine, &node, 3).await;
-    assert_eq!(container(&engine, "node-1").await, node);
-    let secrets = engine.docker(&["service", "inspect", "regent_node-2"]);
-    assert!(secrets.contains("regent-node-2-key.2"), "{secrets}");
-    assert_tls_only(&engine, &node);
-
-    replace_lost_node(&engine, &node, &machine, folder.path()).await;
+    replace_lost_node(&engine, &node, &machine, &cluster).await;
     engine.docker(&["stack", "rm", "regent"]);
 }
 
 /// Replaces node 3 by node 4 after node 3 lost its volume.
-async fn replace_lost_node(engine: &Engine, node: &str, machine: &str, folder: &Path) {
+async fn replace_lost_node(engine: &Engine, node: &str, machine: &str, cluster: &Path) {
     let lost = container(engine, "node-3").await;
-    let cluster = cluster_folder(folder, &["4=node-4".to_owned()]);
     let token = run_regent(engine, node, &["cluster", "add"]).unwrap();
-    write_secret(&cluster.join("node-4/join"), &token);
+    write_secret(&cluster.join("join-4"), &token);
     engine.docker(&["node", "update", "--label-add", "regent.node-4=yes", machine]);
     let all = ["swarm/stack.yaml", "swarm/join.yaml", "swarm/agent.yaml"];
-    deploy_stack(engine, &cluster, &all, &[("REGENT_NODE_2_FILES", "2")]);
+    deploy_stack(engine, cluster, &all);
     eventually("the lost node's task to stop", || async {
         let running = engine.docker(&["ps", "-q", "--no-trunc"]);
         (!running.contains(&lost)).then_some(())

@@ -21,7 +21,7 @@ patience=300
 
 main() {
   [ $# != 0 ] || set -- records_contain_no_secret upgrade_keeps_writes_and_secrets lost_pod_keeps_writes \
-    sessions_are_confined number_of_nodes_cannot_change revision_renews_certificates backups_reach_another_volume \
+    sessions_are_confined number_of_nodes_cannot_change backups_reach_another_volume nodes_use_new_keys_and_names \
     second_release_uses_existing_secrets plain_manifests_keep_their_secrets reinstall_keeps_the_cluster \
     new_agent_id_gets_a_token each_node_is_replaced_alone uninstall_keeps_only_data
   prepare
@@ -59,7 +59,7 @@ install_leads_to_a_session() {
 
 records_contain_no_secret() {
   secret sh.helm.release.v1.demo.v1 release | base64 -d | gunzip > record.json
-  secrets | cut -d ' ' -f 2 | jq -r 'del(.revision, .node)[]' > encoded
+  secrets | cut -d ' ' -f 2 | jq -r '.[]' > encoded
   equal "$(grep -cF -f encoded -e 'PRIVATE KEY' -e "$REGENT_TOKEN" record.json)" 0
 }
 
@@ -101,13 +101,16 @@ number_of_nodes_cannot_change() {
   refuses 'nodes.replicas cannot change' chart upgrade demo --set nodes.replicas=5
 }
 
-revision_renews_certificates() {
-  local before
-  before=$(secrets | grep -v "^$name-[0-9]")
-  chart upgrade demo --set 'certificates.revision=2,certificates.extraNames={new.example.org}'
-  equal "$(secrets | grep -v "^$name-[0-9]")" "$before"
-  # A change of the pod makes the kubelet update its files immediately.
-  kubectl annotate pods -l "app.kubernetes.io/name=$name" regent.dev/certificates=new
+# The later cases reinstall the chart and replace nodes, without the key of the CA in any Secret.
+nodes_use_new_keys_and_names() {
+  local ca
+  eventually regent cluster rotate-keys > /dev/null
+  ca=$(eventually regent cluster ca | base64 -w 0)
+  kubectl patch secret "$name-cluster" -p "data: {ca.pem: $ca, ca.key: null}"
+  kubectl patch secret "$name-ingress-ca" -p "data: {ca.crt: $ca}"
+  chart upgrade demo --set 'certificates.extraNames={new.example.org}'
+  connect "$name" "$name-cluster"
+  session_survived
   local pod
   for pod in $(kubectl get pods -l "app.kubernetes.io/name=$name" -o jsonpath='{..status.podIP}'); do
     eventually curl -fsS -m 10 --cacert "$REGENT_CA_FILE" --resolve "new.example.org:8000:$pod" -o /dev/null \
@@ -155,21 +158,19 @@ plain_manifests_keep_their_secrets() {
   grep 'plain-regent-cluster is missing' job.log
   equal "$(secrets)" "$before"
 
-  kubectl delete secret plain-regent-ca
-  before=$(secrets)
+  # Continues as after a run that failed between the two Secrets.
+  kubectl delete secret plain-regent-ingress-ca
   apply_plain Complete
-  apply_plain Failed --set certificates.revision=2
-  grep 'plain-regent-ca is missing' job.log
   equal "$(secrets)" "$before"
   kubectl delete -f plain.yaml --ignore-not-found
   kubectl delete pvc,secret -l app.kubernetes.io/name=plain-regent --timeout "${patience}s"
 }
 
-# apply_plain CONDITION [OPTIONS...]: applies manifests after the sed script `edit`, and waits for the outcome of their Job.
+# apply_plain CONDITION: applies manifests after the sed script `edit`, and waits for the outcome of their Job.
 apply_plain() {
   local job=(-l app.kubernetes.io/name=plain-regent-secrets)
   helm template plain "$root/deploy/helm/regent" --kube-version 1.34.0 --values "$root/tests/suites/helm/values.yaml" \
-    --values machine.yaml --set nodes.replicas=1,agent.enabled=false,ingress.enabled=false "${@:2}" |
+    --values machine.yaml --set nodes.replicas=1,agent.enabled=false,ingress.enabled=false |
     sed "s/backoffLimit: .*/backoffLimit: 0/; ${edit-}" > plain.yaml
   kubectl apply -f plain.yaml > /dev/null
   kubectl wait job "${job[@]}" --for "condition=$1" --timeout "${patience}s"
@@ -187,7 +188,6 @@ reinstall_keeps_the_cluster() {
   kubectl create -f cluster.json
   refuses 'nodes.replicas cannot change' chart install demo --set nodes.replicas=1
 
-  # Without `certificates.revision=2`, which must not bring back or replace any certificate.
   chart install demo
   equal "$(secrets | grep -v agent-token)" "$before"
   connect "$name" "$name-cluster"

@@ -14,14 +14,14 @@
 {{ .Values.existingSecrets.cluster | default (printf "%s-cluster" (include "regent.name" .)) }}
 {{- end }}
 
-{{/* JSON list of all nodes in the order of their pods, each with `id`, `pod` and `secret`. */}}
+{{/* JSON list of all nodes in the order of their pods, each with `id`, `pod` and its `secret` from `existingSecrets.nodes`. */}}
 {{- define "regent.nodes" -}}
 {{- $own := .Values.existingSecrets -}}
 {{- $nodes := list -}}
 {{- range $ordinal, $id := .Values.nodes.ids | default (untilStep 1 (add1 .Values.nodes.replicas | int) 1) -}}
   {{- $pod := printf "%s-%d" (include "regent.name" $) $ordinal -}}
-  {{- $secret := $pod -}}
-  {{- if $own.cluster -}}
+  {{- $secret := "" -}}
+  {{- if $own.nodes -}}
     {{- if ge $ordinal (len $own.nodes) -}}
       {{- fail (printf "existingSecrets.nodes is too short: add the Secret with the certificate of node %v" $id) -}}
     {{- end -}}
@@ -32,12 +32,12 @@
 {{ toJson $nodes }}
 {{- end }}
 
-{{/* Names and addresses at which clients reach a node, with commas. Takes the root and the node. */}}
+{{/* Names and addresses at which clients reach a node, with commas. Takes the root and the name of the pod. */}}
 {{- define "regent.hosts" -}}
 {{- $root := first . -}}
 {{- $name := include "regent.name" $root -}}
 {{- $hosts := list -}}
-{{- range list (printf "%s.%s" (last .).pod $name) (printf "%s-api" $name) -}}
+{{- range list (printf "%s.%s" (last .) $name) (printf "%s-api" $name) -}}
   {{- $long := printf "%s.%s" . $root.Release.Namespace -}}
   {{- $hosts = concat $hosts (list . (print $long ".svc") (print $long ".svc.cluster.local")) -}}
   {{- /* A host name cannot end in a number. */ -}}

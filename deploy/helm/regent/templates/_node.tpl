@@ -49,9 +49,13 @@ template:
           - {{ join "," . | print "--trusted-proxies=" | quote }}
           {{- end }}
           {{- end }}
+          {{- if $.Values.existingSecrets.nodes }}
           # The node reloads these files when they change.
           - --tls-cert=/etc/regent/$(POD_NAME)/node.pem
           - --tls-key=/etc/regent/$(POD_NAME)/node.key
+          {{- else }}
+          - {{ include "regent.hosts" (list $ "$(POD_NAME)") | print "--tls-hosts=" | quote }}
+          {{- end }}
           - --tls-ca=/etc/regent/ca.pem
           {{- with $values.homeStore }}
           - {{ print "--home-store=" . | quote }}
@@ -102,11 +106,13 @@ template:
             - configMap: {name: {{ $name }}-nodes}
             - secret: {name: {{ $name }}-join, optional: true}
             - secret: {name: {{ include "regent.clusterSecret" $ | quote }}}
+            {{- if $.Values.existingSecrets.nodes }}
             # All pods of a StatefulSet have the same volumes. Each node reads the folder with its pod's name.
             {{- range include "regent.nodes" $ | fromJsonArray }}
             - secret:
                 name: {{ quote .secret }}
                 items: [{key: tls.crt, path: {{ .pod }}/node.pem}, {key: tls.key, path: {{ .pod }}/node.key}]
+            {{- end }}
             {{- end }}
       {{- with $values.volumes }}
       {{- toYaml . | nindent 6 }}

@@ -31,7 +31,7 @@
   {{- end -}}
 {{- end -}}
 {{- with $domain := .Values.sessions.domain -}}
-  {{- $hosts := include "regent.hosts" (list $ (include "regent.nodes" $ | fromJsonArray | first)) | splitList "," -}}
+  {{- $hosts := include "regent.hosts" (list $ (print $name "-0")) | splitList "," -}}
   {{- if $.Values.ingress.enabled }}{{ $hosts = append $hosts $.Values.ingress.host }}{{ end -}}
   {{- range $hosts -}}
     {{- if regexMatch (printf "^[^.]+[.]%s$" (regexQuoteMeta $domain)) (lower .) -}}

@@ -56,7 +56,11 @@ data:
     join = "https://{{ $name }}-api:8000"
     join-token-file = "/etc/regent/join-{{ .id }}"
     {{- else }}
+    {{- if .secret }}
     cluster-secret-file = "/etc/regent/cluster.secret"
+    {{- else }}
+    tls-ca-key = "/etc/regent/ca.key"
+    {{- end }}
     bootstrap-token-file = "/etc/regent/admin.token"
     [members]
     {{- range until (int $.Values.nodes.replicas) }}

@@ -1,5 +1,5 @@
 {{- /*
-A Job creates the Secrets of a new cluster and issues certificates, so that no key appears in manifests or in Helm's
+A Job creates the Secrets of a new cluster, so that no key appears in manifests or in Helm's
 records. The Secrets survive `helm uninstall`, as the claims do. The Job is a hook, so no claim exists before them.
 */ -}}
 {{- define "regent.hookMetadata" -}}
@@ -11,51 +11,31 @@ annotations:
 
 {{- define "regent.generatedSecrets" -}}
 {{- $name := include "regent.name" . -}}
-{{ $name }}-ca,{{ $name }}-cluster{{ range include "regent.nodes" . | fromJsonArray }},{{ .secret }}{{ end }}
-{{- end }}
-
-{{/* Container that runs a step of the script. Takes the root and the step. */}}
-{{- define "regent.secretsStep" -}}
-{{- $root := first . -}}
-name: {{ last . }}
-image: {{ quote $root.Values.jobImage }}
-command:
-  - sh
-  - -c
-  - | {{- $root.Files.Get "files/secrets.sh" | trim | nindent 4 }}
-args: [secrets.sh, {{ last . }}]
-env:
-  - {name: NAME, value: {{ include "regent.name" $root }}}
-  - {name: NODES, value: "{{ range include "regent.nodes" $root | fromJsonArray }} {{ .id }}={{ .secret }}{{ end }}"}
-  - {name: REVISION, value: {{ int $root.Values.certificates.revision | quote }}}
-{{ include "regent.jobContainer" $root }}
+{{ $name }}-cluster,{{ $name }}-ingress-ca
 {{- end }}
 
 {{- define "regent.secretsPod" -}}
 {{- $secrets := include "regent.generatedSecrets" . | splitList "," -}}
 {{ include "regent.jobPod" (list . .Values.nodes (printf "%s-secrets" (include "regent.name" .))) }}
   initContainers:
-    - {{ include "regent.secretsStep" (list . "load") | indent 6 | trim }}
+    - name: ca
+      {{- include "regent.image" . | nindent 6 }}
+      args: [ca, --out=/work/new]
+      {{- include "regent.jobContainer" . | nindent 6 }}
+      volumeMounts: [{name: work, mountPath: /work}]
+  containers:
+    - name: store
+      image: {{ quote .Values.jobImage }}
+      command: [sh, -c]
+      args:
+        - | {{- .Files.Get "files/secrets.sh" | trim | nindent 10 }}
+      env: [{name: NAME, value: {{ include "regent.name" . }}}]
+      {{- include "regent.jobContainer" . | nindent 6 }}
       volumeMounts:
         - {name: work, mountPath: /work}
         {{- range $secrets }}
         - {name: {{ . }}, mountPath: /secrets/{{ . }}, readOnly: true}
         {{- end }}
-    - name: issue
-      {{- include "regent.image" . | nindent 6 }}
-      args:
-        - cert
-        - cluster
-        - --out=/work/new
-        - --days={{ .Values.certificates.days }}
-        {{- range include "regent.nodes" . | fromJsonArray }}
-        - {{ include "regent.hosts" (list $ .) | printf "--node=%s=%s" .id | quote }}
-        {{- end }}
-      {{- include "regent.jobContainer" . | nindent 6 }}
-      volumeMounts: [{name: work, mountPath: /work}]
-  containers:
-    - {{ include "regent.secretsStep" (list . "store") | indent 6 | trim }}
-      volumeMounts: [{name: work, mountPath: /work}]
   volumes:
     - {name: work, emptyDir: {medium: Memory}}
     {{- range $secrets }}
@@ -89,7 +69,7 @@ rules:
   # Names can restrict `create` here, because the Job uses server-side apply.
   - apiGroups: [""]
     resources: [secrets]
-    resourceNames: [{{ include "regent.generatedSecrets" . }},{{ $name }}-ingress-ca]
+    resourceNames: [{{ include "regent.generatedSecrets" . }}]
     verbs: [create, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
