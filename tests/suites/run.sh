@@ -30,9 +30,11 @@
 #                a folder with finished files as REGENT_TEST_PACKAGES
 #   sandbox      git, pip, npm and Java in a sandbox, with and without root
 #   saves        saves of homes in a bucket of Garage, of busy programs, and with a fault at each step of a move
+#   set_up       init, join and leave on machines with systemd: replacement, new keys, 800 days, ACME, kills and a restore.
+#                Takes REGENT_TEST_BINARY, and names from tests/suites/set_up/run.py as REGENT_TEST_CASES
 #   simulation   broken rules that the simulation needs many seeds to detect; only nightly
 #   streams      the shipped templates, in a real browser and also behind nginx and Caddy; transfers of a GiB
-#   team         follows docs/team.md on three machines with systemd, and in a real browser; takes REGENT_TEST_BINARY
+#   team         follows docs/team.md and routine.md on machines with systemd, and in a real browser; takes REGENT_TEST_BINARY
 #   vm           the deb on Debian 13 in qemu: limits, upgrade, firewall, reboot and power cut; only nightly. Takes
 #                REGENT_TEST_BINARY, and names from tests/suites/vm/cases as REGENT_TEST_CASES
 # shellcheck disable=SC2016,SC2030,SC2031 # Each suite sets its variables only in its own subshell.
@@ -131,12 +133,17 @@ select_covered() {
         crates/state/src/{homes/saves,sessions/transfers} tests/suites/saves)
       packages='object_store|rustic_core'
       ;;
+    set_up)
+      covers=(crates/cli/src/{join_token,machine,server/first_start} crates/server/src/{browser_access,renewal}
+        crates/state/src/machines crates/tls/src deploy/systemd tests/suites/set_up)
+      packages='instant-acme|rcgen'
+      ;;
     streams)
       covers=(crates/agent/src/{logs,streams} crates/cli/src/{files,commands/{copy,port_forward}} crates/runtime/src/saved_logs
         crates/server/src/{relay,streams} crates/stream deploy/{proxy,templates} tests/suites/streams)
       packages='hyper|hyper-util|tokio-tungstenite|tungstenite'
       ;;
-    team) covers=(deploy/{systemd,templates/jupyterlab.yaml} docs/team.md tests/suites/team) ;;
+    team) covers=(crates/cli/src/machine deploy/{systemd,templates/jupyterlab.yaml} docs/{routine,team}.md tests/suites/team) ;;
   esac
 }
 
@@ -168,7 +175,8 @@ run() {
   echo "== suite $1"
   # In a subshell, so that its variables do not reach the next suite.
   ("suite_$1")
-  [ -n "$record" ] || return 0
+  # A run of only some cases is not recorded.
+  [ -n "$record" ] && [ -z "${REGENT_TEST_CASES-}" ] || return 0
   others=$(sed "/^$1 /d" "$records")
   printf '%s\n' "$others" "$record" | LC_ALL=C sort > "$records"
 }
@@ -430,8 +438,17 @@ suite_release() {
     tests/suites/release.sh "${REGENT_TEST_PACKAGES:-${REGENT_TEST_BINARY:-target/debug/regent}}"
 }
 
+suite_set_up() {
+  install_packages bubblewrap chromium curl iproute2 iptables jq libfaketime libnss3-tools openssl pebble procps python3 restic \
+    slirp4netns strace systemd util-linux
+  [ -n "${REGENT_TEST_BINARY-}" ] || build
+  local cases
+  read -ra cases <<< "${REGENT_TEST_CASES-}"
+  /usr/bin/python3 -Bu tests/suites/set_up/run.py "${REGENT_TEST_BINARY:-target/debug/regent}" "${cases[@]}"
+}
+
 suite_team() {
-  install_packages bubblewrap ca-certificates chromium dnsmasq-base iproute2 jq libnss3-tools openssh-server openssl procps \
+  install_packages bubblewrap ca-certificates chromium dnsmasq-base iproute2 jq libnss3-tools openssl procps \
     python3-venv slirp4netns sudo systemd util-linux
   command -v npm > /dev/null || install_packages nodejs npm
   [ -n "${REGENT_TEST_BINARY-}" ] || build

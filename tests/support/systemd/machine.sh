@@ -87,6 +87,12 @@ mknod -m 666 dev/net/tun c 10 200
 mount -t proc proc run/proc
 ln -s pts/ptmx dev/ptmx
 : > etc/machine-id
+# Regent tells machines apart by their boot ids. ProtectProc gives the node a new /proc, which needs the same mount.
+boot_id=proc/sys/kernel/random/boot_id
+install -m 644 proc/sys/kernel/random/uuid run/boot_id
+mount --bind run/boot_id $boot_id
+mkdir -p run/systemd/system/regent.service.d
+printf "[Service]\nBindReadOnlyPaths=/run/boot_id:/$boot_id\n" > run/systemd/system/regent.service.d/boot-id.conf
 ln -s /proc/self/fd dev/fd
 ln -s /proc/self/fd/0 dev/stdin
 touch usr/local/bin/regent

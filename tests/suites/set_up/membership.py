@@ -1,0 +1,156 @@
+"""Machines join, leave, are replaced, and restore their cluster."""
+
+from cluster import (
+    assert_healthy, assert_note, assert_snapshots, create_cluster, join_command, log_in, start_session, take_snapshot,
+    write_note,
+)
+from machines import eventually
+
+RESTORE = "regent init --restore backup --recovery-key-file recovery.key --old-cluster-is-dead"
+
+
+def join_and_leave(network):
+    m1, m2, m3 = create_cluster(network)
+    assert "jupyterlab" in m3.run("regent template list -o name").split()
+    start_session(m2, "thesis", m1)
+    take_snapshot(m2, "thesis", "draft")
+    eventually(m1.run, "ls /var/lib/regent-backups/*.backup")
+    eventually(m2.run, "grep thesis /var/log/regent/audit.log")
+
+    # A machine with only an agent runs sessions, too.
+    worker = network.boot()
+    worker.run(join_command(m3, "--agent"))
+    worker.fails("systemctl is-active regent", "inactive")
+    start_session(m2, "build", worker)
+
+    # The first machine leaves. Its session moves, also with files that were never saved.
+    successor = network.boot()
+    successor.run(join_command(m2))
+    write_note(m2, "thesis", "unsaved")
+    m1.run("regent leave --deadline 1s")
+    m1.destroy()
+    eventually(assert_healthy, m2, m3, successor)
+    eventually(assert_note, m2, "thesis", "unsaved")
+    assert_snapshots(m2, "thesis", "draft")
+
+
+def destroyed_machine(network):
+    m1, m2, m3 = create_cluster(network)
+    homes = {"one": m1, "two": m2, "three": m3}
+    for home, host in homes.items():
+        start_session(m2, home, host)
+        take_snapshot(m2, home, "first")
+        take_snapshot(m2, home, "second")
+
+    m1.destroy()
+    successor = replace(network, m1, m2)
+    eventually(assert_healthy, successor, m2, m3)
+    for home in homes:
+        eventually(assert_note, successor, home, "second")
+
+    # The cluster really tolerates the next loss.
+    m2.destroy()
+    for home in homes:
+        eventually(assert_snapshots, successor, home, "first", "second")
+
+
+def cut_off_machine(network):
+    m1, m2, m3 = create_cluster(network)
+    start_session(m1, "thesis", m3)
+    take_snapshot(m1, "thesis", "before")
+    network.cut_off(m3)
+    successor = replace(network, m3, m1)
+    eventually(assert_note, m1, "thesis", "before")
+    take_snapshot(m1, "thesis", "after")
+    eventually(assert_healthy, m1, m2, successor)
+
+    # The machine returns with its node, its agent and a stale copy of the session. It causes no election, and changes no file.
+    term = m1.json("regent cluster status")["term"]
+    network.connect(m3)
+    eventually(m3.run, "journalctl -u regent | grep 'is not a member'")
+    eventually(m3.run, "journalctl -u regent-agent@one | grep 'was deleted'")
+    eventually(m3.fails, "pgrep --full 'http[.]server'")
+    assert_healthy(m1, m2, successor)
+    assert m1.json("regent cluster status")["term"] == term
+    assert_note(m1, "thesis", "after")
+
+    m3.fails("regent leave", "--force")
+    m3.run("regent leave --force")
+    m3.fails(join_command(m1), "Nothing was changed", "--set-aside")
+    m3.run(f"{join_command(m1)} --set-aside")
+    eventually(assert_healthy, m3, m1, m2, successor)
+    assert_note(m3, "thesis", "after")
+    assert_snapshots(m3, "thesis", "before", "after")
+
+
+def wiped_node(network):
+    m1, m2, m3 = create_cluster(network)
+    start_session(m1, "thesis", m3)
+    write_note(m1, "thesis", "kept")
+    m3.run("systemctl stop regent; rm -r /var/lib/regent/*; systemctl start --no-block regent")
+    eventually(m3.run, "journalctl -u regent | grep 'its data is lost'")
+
+    m3.run("regent leave --force")
+    m3.run(f"{join_command(m1, '--replace m3')} --replace m3")
+    eventually(assert_healthy, m1, m2, m3)
+    eventually(assert_note, m1, "thesis", "kept")
+    assert m1.json("regent session get thesis")["agentId"] == "m3"
+
+
+def replace(network, dead, node):
+    """Returns a new machine that has taken the place of `dead`."""
+    successor = network.boot()
+    eventually(node.run, f"regent agent get {dead.name} | grep -i offline")
+    flag = f"--replace {dead.name}"
+    successor.run(f"{join_command(node, flag)} {flag}")
+    return successor
+
+
+def restore(network):
+    m1, m2, m3 = create_cluster(network)
+    worker = network.boot()
+    worker.run(join_command(m1, "--agent"))
+    laptop = network.laptop
+    log_in(laptop, m1)
+    homes = {"thesis": m3, "build": worker}
+    for home, host in homes.items():
+        start_session(laptop, home, host)
+        take_snapshot(laptop, home, "earlier")
+    m2.run("umask 077; regent cluster backup backup; regent cluster recovery-key > recovery.key")
+    for home in homes:
+        take_snapshot(laptop, home, "later")
+
+    # Regression: the second restore of the same backup did not recognise the agents, and set their homes aside.
+    for _ in range(2):
+        for node in m1, m2, m3:
+            node.run("regent leave --force")
+        eventually(m3.fails, "pgrep --full 'http[.]server'")
+        m2.fails("regent init", "Nothing was changed", "--restore")
+        m2.run(RESTORE)
+        for node in m1, m3:
+            node.run(join_command(m2))
+        eventually(assert_healthy, m1, m2, m3)
+
+    # The laptop and the worker still have their old CA files and tokens.
+    for home in homes:
+        eventually(assert_note, laptop, home, "later")
+        eventually(assert_snapshots, laptop, home, "earlier", "later")
+        take_snapshot(laptop, home, "restored")
+    start_session(laptop, "new", worker)
+
+
+def restore_across_rotation(network):
+    node = network.boot()
+    node.run("regent init")
+    start_session(node, "thesis", node)
+    take_snapshot(node, "thesis", "earlier")
+    node.run("umask 077; regent cluster backup backup; regent cluster recovery-key > recovery.key")
+    node.run("umask 077; regent cluster rotate-keys -o name > new.key")
+    eventually(assert_note, node, "thesis", "earlier")
+    take_snapshot(node, "thesis", "later")
+
+    node.run("regent leave --force")
+    node.fails(RESTORE, "rotate-keys")
+    node.run(f"mv new.key recovery.key; {RESTORE}")
+    eventually(assert_note, node, "thesis", "later")
+    eventually(assert_snapshots, node, "thesis", "earlier", "later")
