@@ -1,9 +1,9 @@
-// The steps of docs/team.md that happen in a browser: `node browser.mjs admin|write|read`.
+// The steps of docs/team.md that happen in a browser: `node browser.mjs admin LINK|write|read`.
 import { readFileSync, writeFileSync } from 'node:fs';
 import { chromium } from 'playwright-core';
 
-const CONSOLE = 'https://regent.corp.test:8000';
-const step = process.argv[2];
+const CONSOLE = 'https://regent.example.org';
+const [step, link] = process.argv.slice(2);
 const browser = await chromium.launch({ executablePath: '/usr/bin/chromium', args: ['--disable-gpu'] });
 const context = await browser.newContext(step === 'read' ? { storageState: 'cookies.json' } : {});
 // Far above the time on a busy machine.
@@ -29,20 +29,23 @@ async function run(code) {
 
 const steps = {
   async admin() {
-    await page.goto(CONSOLE);
-    await click('button', /token/);
-    await page.getByLabel('API token').fill(process.env.REGENT_TOKEN);
-    await page.keyboard.press('Enter');
+    await page.goto(link);
     await click('link', 'Providers');
     await click('button', 'Test sign-in');
     await signIn('olga');
-    await page.getByText('olga@corp.test (new)').waitFor();
+    await page.getByText('olga@example.org (new)').waitFor();
+
+    // Another browser cannot use the same link.
+    page = await browser.newPage();
+    await page.goto(link);
+    await page.getByText('this link was used or has expired').waitFor();
+    await page.getByRole('button', { name: 'Sign in with company' }).waitFor();
   },
 
   async write() {
     await page.goto(CONSOLE);
     await click('button', 'Sign in with company');
-    await signIn('maria');
+    await signIn('anna');
     await click('link', /^JupyterLab/);
     await click('button', 'Start session');
     await page.locator('.heading .state', { hasText: 'Running' }).waitFor();
@@ -67,8 +70,10 @@ const steps = {
   async read() {
     await page.goto(readFileSync('notebook.url', 'utf8'));
     await output('cell done');
-    await run('import cowsay; print(open("result.txt").read())');
-    await output('answer 42');
+    // The notebook may contain the output of an earlier call.
+    const now = Date.now();
+    await run(`import cowsay; print(open("result.txt").read(), ${now})`);
+    await output(`answer 42 ${now}`);
   },
 };
 

@@ -4,16 +4,16 @@ import https from 'node:https';
 import Provider from 'oidc-provider';
 
 const [, redirect] = /redirect URI `(.*?)`/.exec(readFileSync('team.md', 'utf8'));
-const provider = new Provider('https://login.corp.test', {
+const provider = new Provider('https://login.example.org', {
   clients: [{
-    client_id: '4711',
+    client_id: 'regent',
     client_secret: readFileSync('client.secret', 'utf8').trim(),
-    redirect_uris: [redirect.replace('regent.example.org', 'regent.corp.test')],
+    redirect_uris: [redirect],
   }],
   claims: { openid: ['sub'], email: ['email', 'email_verified'], groups: ['groups'] },
   findAccount: (_, id) => ({
     accountId: id,
-    claims: () => ({ sub: id, email: `${id}@corp.test`, email_verified: true, groups: ['research'] }),
+    claims: () => ({ sub: id, email: `${id}@example.org`, email_verified: true, groups: ['staff'] }),
   }),
 });
 // The pages of the provider would load a font from the internet.
