@@ -49,7 +49,7 @@ pub enum AuditedRequest {
 }
 
 impl State {
-    /// Returns the recovery key, or `None` if the cluster has never had a store.
+    /// Returns the recovery key, or `None` if the cluster has no keyring and has never had a store.
     pub fn recovery_key(&self) -> Option<&RecoveryKey> {
         self.cluster()?.recovery_key.as_ref()
     }

@@ -438,8 +438,8 @@ pub enum Operation {
         hash: [u8; 32],
         ttl_ms: u64,
     },
-    /// Stores the CA with which the first nodes have started. Ignored if the cluster has one.
-    SetFirstKeyring(Keyring),
+    /// Stores the CA with which the first nodes have started, and a new recovery key. Each is ignored if the cluster has one.
+    SetFirstKeyring(Keyring, RecoveryKey),
     /// Begins a rotation of the keys.
     RotateKeys {
         /// `None` if the nodes have their certificates from files.
@@ -570,7 +570,7 @@ impl Operation {
                 hash,
                 ttl_ms,
             } => tokens::redeem_link(txn, link, id, *hash, *ttl_ms),
-            Self::SetFirstKeyring(keyring) => cluster::keys::set_first(txn, keyring),
+            Self::SetFirstKeyring(keyring, key) => cluster::keys::set_first(txn, keyring, key),
             Self::RotateKeys {
                 keyring,
                 recovery_part,
@@ -728,7 +728,7 @@ impl Operation {
             | Self::NameFirstMachine { .. }
             | Self::CreateRootToken { .. }
             | Self::RedeemLink { .. }
-            | Self::SetFirstKeyring(_)
+            | Self::SetFirstKeyring(..)
             | Self::RotateKeys { .. }
             | Self::ConfirmKeyring { .. }
             | Self::SetBrowserAccess(_)

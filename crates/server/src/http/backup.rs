@@ -60,7 +60,7 @@ pub(super) struct BackupQuery {
 /// Get the recovery key
 ///
 /// The key opens all backups, and all saves in the stores. An event records the request. Answers 409 if the cluster has never had a
-/// store. Requires the role admin.
+/// store, and lacks the key of its CA. Requires the role admin.
 #[utoipa::path(get, path = "/api/v1/cluster/recovery-key", tag = "cluster", operation_id = "getRecoveryKey",
     responses((status = 200, description = "The key", body = RecoveryKey), WriteProblems))]
 pub(super) async fn recovery_key(
@@ -73,7 +73,8 @@ pub(super) async fn recovery_key(
         .authorize(Permission::ReadRecoveryKey)?;
     // Clients repeat this answer, so a script can ask directly after the first start.
     let app = request.app();
-    if app.home_store().is_some() && app.node().view().state.recovery_key().is_none() {
+    let gets_key = app.home_store().is_some() || app.options().keyring().is_some();
+    if gets_key && app.node().view().state.recovery_key().is_none() {
         return Err(crate::api::error::not_serving(
             "the recovery key is being created; try again",
         ));

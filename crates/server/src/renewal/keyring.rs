@@ -10,6 +10,7 @@ use super::{CHECK_INTERVAL, in_data_folder};
 use crate::app::AppState;
 use crate::key_files;
 use crate::problems::ProblemCode;
+use crate::recovery::encryption;
 
 /// Runs until it is dropped. Returns at once if the node does not issue its own certificate.
 pub(super) async fn run(app: &AppState) {
@@ -51,7 +52,7 @@ fn next_operation(app: &AppState, own: &Keyring) -> Option<Operation> {
     let view = app.node().view();
     view.state.cluster_id()?;
     let Some(logged) = view.state.keyring() else {
-        return Some(Operation::SetFirstKeyring(own.clone()));
+        return Some(Operation::SetFirstKeyring(own.clone(), encryption::new_key()));
     };
     // The list is empty if the last member in it was removed. Another confirmation then ends the rotation.
     let awaited = view.state.members_without_keyring();

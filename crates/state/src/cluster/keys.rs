@@ -10,7 +10,7 @@ use regent_types::{AgentId, NodeId, RepositoryId, Revision, TokenId};
 
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{Cluster, KeyPart, Subject};
+use crate::record::{Cluster, KeyPart, RecoveryKey, Subject};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -46,14 +46,16 @@ impl State {
     }
 }
 
-/// Stores the keyring with which the first nodes have started.
-pub(crate) fn set_first(txn: &mut Txn<'_>, keyring: &Keyring) -> Applied {
+/// Stores the keyring with which the first nodes have started. The cluster also gets a recovery key, so that no plain backup has
+/// the key of the CA.
+pub(crate) fn set_first(txn: &mut Txn<'_>, keyring: &Keyring, new_key: &RecoveryKey) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
     let mut cluster = Cluster::clone(&super::find(txn));
     if cluster.keyring.is_some() {
         return Ok(Outcome::Stale);
     }
     cluster.keyring = Some(Box::new(keyring.clone()));
+    cluster.recovery_key.get_or_insert_with(|| new_key.clone());
     txn.put_without_event(cluster);
     Ok(Outcome::Done)
 }
@@ -75,8 +77,9 @@ pub(crate) fn rotate(txn: &mut Txn<'_>, keyring: Option<&Keyring>, recovery_part
 
     if let Some((agent, token)) = token_of_removed_machine(state) {
         return refuse(&format!(
-            "the node of machine {agent} was removed, but its agent can still get sessions; run `regent agent delete {agent}`, or \
-             give it another token and run `regent token revoke {token}`"
+            "the node of machine {agent} was removed, but its agent can still get sessions. Drain it, or run `regent agent lost \
+             {agent}` if it is dead, and then `regent agent delete {agent}`. To keep it, give it another token and run \
+             `regent token revoke {token}`"
         ));
     }
 

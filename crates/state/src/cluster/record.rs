@@ -20,7 +20,7 @@ pub struct Cluster {
     pub id: ClusterId,
     /// Highest feature level that operations may use.
     pub feature_level: u32,
-    /// Created with the first store, and kept by each restore.
+    /// Created with the keyring or the first store, and kept by each restore.
     pub recovery_key: Option<RecoveryKey>,
     /// True once an admin has asked for that key.
     pub is_key_fetched: bool,

@@ -25,7 +25,7 @@ const SINCE: &str = "# since revision ";
 /// A recovery key. `Debug` hides it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryKey {
-    /// The part that was created with the first store.
+    /// The part that was created with the keyring or the first store.
     pub first: KeyPart,
     /// The revision and the part of each rotation, oldest first.
     pub later: Vec<(Revision, KeyPart)>,
@@ -79,7 +79,7 @@ impl RecoveryKey {
         self.later.last().map_or(&self.first, |(_, part)| part)
     }
 
-    /// Returns true if this is the other key, or has become of it by rotations.
+    /// Returns true if this is the other key, or the result of its rotations.
     pub fn includes(&self, other: &Self) -> bool {
         self.first == other.first && self.later.starts_with(&other.later)
     }

@@ -219,7 +219,7 @@ fn name(request: &Request) -> &'static str {
         Op::NameFirstMachine { .. } => "NameFirstMachine",
         Op::CreateRootToken { .. } => "CreateRootToken",
         Op::RedeemLink { .. } => "RedeemLink",
-        Op::SetFirstKeyring(_) => "SetFirstKeyring",
+        Op::SetFirstKeyring(..) => "SetFirstKeyring",
         Op::RotateKeys { .. } => "RotateKeys",
         Op::ConfirmKeyring { .. } => "ConfirmKeyring",
         Op::SetBrowserAccess(_) => "SetBrowserAccess",
