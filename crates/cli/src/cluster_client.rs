@@ -218,7 +218,8 @@ pub(crate) fn with_connection_hint(error: anyhow::Error) -> anyhow::Error {
     });
     if unreachable {
         return error
-            .context("cannot reach the cluster; check that it runs, or choose another with `regent login --url URL`, --url or REGENT_URL; on the machine of a node, use sudo");
+            .context("cannot reach the cluster; check that it runs, or choose another with `regent login --url URL`, --url or \
+                      REGENT_URL; on the machine of a node, use sudo");
     }
     with_tls_hint(error, "--ca-file (REGENT_CA_FILE)")
 }

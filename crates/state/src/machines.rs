@@ -102,6 +102,16 @@ impl State {
 
     /// Checks that a machine may join, or may ask for the result of its join again. `now` is cluster time.
     pub fn check_join(&self, op: &JoinMachine, now: u64) -> Result<(), Rejection> {
+        // A copy of a disk would serve outdated homes under the name of the original.
+        if let Some(own) = op.agent_hash().and_then(|hash| self.agent_with_token(hash))
+            && op.replaces.as_ref() != Some(own)
+            && self.agent(own).is_some_and(|agent| agent.is_online())
+        {
+            return Err(Rejection::WrongState(format!(
+                "this machine has the token of agent {own}, which is online. Stop that agent; or, if this machine is a copy of \
+                 it, move agent.token and the agent's data folder away here"
+            )));
+        }
         let joined = self.joined_machine(op);
         if joined.is_some_and(|name| self.may_repeat(op, name, now)) {
             return Ok(());

@@ -51,6 +51,11 @@ pub(crate) async fn run(args: LeaveArgs) -> anyhow::Result<()> {
     let has_node = layout.node_file().exists();
     if args.force {
         systemd::stop(&layout).await?;
+        let lock = std::fs::File::open(layout.node_data.file("lock"));
+        ensure!(
+            !lock.is_ok_and(|lock| lock.try_lock().is_err()),
+            "the node still runs: stop it and the agent, and repeat this command"
+        );
         // Otherwise a repeated `join` would give an empty log the identity of this one.
         Plan::delete(&layout)?;
     } else {

@@ -93,8 +93,11 @@ impl Layout {
         Some(std::io::read_to_string(File::from(file)).ok()?.trim().to_owned())
     }
 
-    /// Moves the files of a former agent out of the way of a new one, and deletes its token.
+    /// Moves the files and the token of a former agent out of the way of a new one.
     pub(super) fn set_agent_aside(&self) -> anyhow::Result<()> {
+        if let Some(token) = self.agent_token() {
+            self.agent_data.write(AGENT_TOKEN, &token)?;
+        }
         self.agent_data.set_aside()?;
         regent_linux::files::remove_synced(&self.agent_settings.file(AGENT_TOKEN))?;
         Ok(())

@@ -120,8 +120,10 @@ pub(super) async fn stop(layout: &Layout) -> anyhow::Result<()> {
         return Ok(());
     }
     output::note("stopping the sessions and the services");
-    stop_sessions().await?;
     control(&["disable", AGENT, NODE])?;
+    if !stop_sessions().await? && Path::new(DOCKER_DROP_IN).exists() {
+        output::note("warning: containers of sessions may still run; stop those that `docker ps` lists");
+    }
     control(&["stop", "--no-block", ALL_AGENTS])?;
     // Ends an agent that waits for a lost cluster, and the sandboxes of one that did not run. Fails if there are no processes.
     let _ = control(&["kill", "--signal", "KILL", AGENT]);
@@ -134,21 +136,19 @@ pub(super) async fn stop(layout: &Layout) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Lets the agent stop its sessions and save their homes, as before a reboot.
-async fn stop_sessions() -> anyhow::Result<()> {
+/// Lets the agent stop its sessions and save their homes, as before a reboot. Returns false if it has not finished that.
+async fn stop_sessions() -> anyhow::Result<bool> {
     let main_process = || control(&["show", "--property", "MainPID", "--value", AGENT]);
     let agent = main_process()?;
     if control(&["kill", "--kill-who", "main", "--signal", "USR1", AGENT]).is_err() {
-        if Path::new(DOCKER_DROP_IN).exists() {
-            output::note(
-                "warning: the agent does not run, so its containers may; stop those that `docker ps` lists",
-            );
-        }
-        return Ok(());
+        return Ok(false);
     }
     let deadline = Instant::now() + SESSIONS_TIMEOUT;
-    while main_process()? == agent && Instant::now() < deadline {
+    while Instant::now() < deadline {
+        if main_process()? != agent {
+            return Ok(true);
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    Ok(())
+    Ok(false)
 }

@@ -104,9 +104,10 @@ async fn try_to_complete(server: &Server, data: &Path) -> anyhow::Result<()> {
             std::fs::write(folder.path().join(name), content)?;
         }
         let dry_run = false;
-        apply(&client, &[folder.path().to_owned()], dry_run)
+        let report = apply(&client, &[folder.path().to_owned()], dry_run)
             .await
             .context("cannot apply the shipped templates")?;
+        anyhow::ensure!(report.failures == 0, "the cluster has refused a shipped template");
     }
     files::remove_synced(&file)?;
     Ok(())

@@ -31,7 +31,7 @@ struct Document {
 #[derive(Default)]
 pub(crate) struct Report {
     pub(super) applied: Vec<Template>,
-    pub(super) failures: usize,
+    pub(crate) failures: usize,
     /// The templates or files of each warning.
     warnings: BTreeMap<String, Vec<String>>,
 }
