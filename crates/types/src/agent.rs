@@ -38,6 +38,7 @@ pub enum SchedulingState {
     Cordoned,
     /// Accepts no new sessions. Sessions with `onHostLost: replace` move to other agents. The others continue until they
     /// end or until the drain deadline, when they move with their saved homes, or else are ended and keep their files.
+    /// Hibernated sessions are stopped, and stay asleep.
     Draining,
     /// A state of a newer version. Servers never send this value.
     #[serde(skip_deserializing)]
@@ -146,20 +147,29 @@ pub struct Capacity {
     /// Memory available to sessions [default: no limit].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory: Option<Memory>,
+    /// Number of GPUs [default: none].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu: Option<u32>,
 }
 
-/// Sum of the resources reserved by the sessions of an agent or a user. Sessions count until they are `terminated`,
-/// `failed` or `lost`, so hibernated sessions count too.
+/// Sum of the resources reserved by the sessions of an agent or a user. A paused session reserves no CPU, and a stopped one
+/// nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct AllocatedResources {
-    /// Number of sessions.
+    /// Number of sessions that are awake or paused.
     pub sessions: u32,
+    /// Number of hibernated sessions that are stopped.
+    #[serde(default)]
+    pub stopped: u32,
     /// Reserved CPU.
     pub cpu: Cpu,
     /// Reserved memory.
     pub memory: Memory,
+    /// Reserved GPUs.
+    #[serde(default)]
+    pub gpu: u32,
     /// Disk space that counts against a quota. Only in the list of users and in `/auth/me`, for those who have one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<Memory>,
@@ -185,6 +195,9 @@ pub struct RegisterAgent {
     /// Labels that sessions can request: up to 64, with keys and values of up to 256 bytes.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
+    /// Names of the shared folders that the agent offers, up to 128.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub folders: Vec<String>,
     /// Users that may have sessions on the agent, up to 128. Only operators can set them [default: unchanged]. Without
     /// users and groups, it runs the sessions of all.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -244,6 +257,9 @@ pub struct Agent {
     pub drain: Option<DrainStatus>,
     /// Labels that sessions can request.
     pub labels: BTreeMap<String, String>,
+    /// Names of the shared folders that it offers.
+    #[serde(default)]
+    pub folders: Vec<String>,
     /// Users that may have sessions on it. Without users and groups, it runs the sessions of all.
     #[serde(default)]
     pub allowed_users: Vec<UserName>,

@@ -48,10 +48,10 @@ impl Role {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Quota {
-    /// Maximum number of sessions [default: 1000 for the role `user`, no limit for other roles].
+    /// Maximum number of sessions that are not stopped [default: 1000 for the role `user`, no limit for other roles].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sessions: Option<u32>,
-    /// Maximum CPU [default: no limit].
+    /// Maximum of reserved CPU [default: no limit].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cpu: Option<Cpu>,
     /// Maximum memory [default: no limit].
@@ -61,6 +61,9 @@ pub struct Quota {
     /// count with their sizes [default: no limit].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<Memory>,
+    /// Maximum number of GPUs [default: no limit].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu: Option<u32>,
 }
 
 /// A user account.

@@ -31,12 +31,12 @@ pub(crate) fn take<T: DeserializeOwned + Fallback>(object: Option<&mut Value>, f
 
 /// Deserializes resources without unknown fields.
 pub(crate) fn resources<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<T, D::Error> {
-    retaining(&["cpu", "memory", "disk"], from)
+    retaining(&["cpu", "cpuRequest", "memory", "disk", "gpu"], from)
 }
 
 /// Deserializes a quota without unknown fields.
 pub(crate) fn quota<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<T, D::Error> {
-    retaining(&["sessions", "cpu", "memory", "disk"], from)
+    retaining(&["sessions", "cpu", "memory", "disk", "gpu"], from)
 }
 
 fn retaining<'de, D: Deserializer<'de>, T: DeserializeOwned>(known: &[&str], from: D) -> Result<T, D::Error> {

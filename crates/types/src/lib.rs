@@ -28,6 +28,7 @@ mod port;
 pub mod problem;
 pub mod provider;
 pub mod quantity;
+mod resources;
 pub mod save;
 pub mod session;
 pub mod stream;

@@ -10,6 +10,7 @@ use crate::duration::HumanDuration;
 use crate::health_check::HealthCheck;
 use crate::lenient::{self, Fallback};
 pub use crate::port::SessionPort;
+pub use crate::resources::{Placement, Resources, SessionFolder, Sleep, WhenFull};
 use crate::{AgentId, Cpu, HomeName, Memory, SessionId, SessionName, TemplateName, Time, UserName};
 
 /// State of a session. `running` and `hibernated` are stable, `terminated`, `failed` and `lost` are final, and all
@@ -26,9 +27,9 @@ pub enum SessionState {
     Running,
     /// The agent hibernates the session.
     Hibernating,
-    /// Hibernated: uses no CPU, but keeps its data and its reserved capacity.
+    /// Hibernated: paused or stopped. It keeps its files.
     Hibernated,
-    /// The agent wakes the session.
+    /// The agent wakes the session, or it waits for room.
     Waking,
     /// Its program has exited, and starts again after a backoff.
     Restarting,
@@ -118,51 +119,6 @@ impl SessionState {
             Self::Unknown => "Unknown",
         }
     }
-}
-
-/// CPU, memory and disk space of a session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-pub struct Resources {
-    /// Memory [default: from the template].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub memory: Option<Memory>,
-    /// CPU [default: from the template].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cpu: Option<Cpu>,
-    /// Limit of its files, from `1Mi`. Above it, the session fails and keeps them [default: from the template; otherwise no
-    /// limit, or up to `10Gi` of a quota].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub disk: Option<Memory>,
-}
-
-/// Requirements for the agent of a session [default: any agent].
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(deny_unknown_fields)]
-pub struct Placement {
-    /// Required platform, such as `docker`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub platform: Option<String>,
-    /// Required region.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub region: Option<String>,
-    /// Required labels, up to 64. The agent must have all of them.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub labels: BTreeMap<String, String>,
-}
-
-/// Behavior if no agent has enough free capacity: `reject` the request or `queue` the session.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "lowercase")]
-pub enum WhenFull {
-    /// Reject the request with 503 `no_agents_available`.
-    #[default]
-    Reject,
-    /// Create the session as `pending` and start it when an agent has enough free capacity.
-    Queue,
 }
 
 /// Exits after which the program of a session starts again: at once the first time, then after 1, 2, 4 and up to 60 s.
@@ -260,7 +216,10 @@ pub struct CreateSession {
     /// Values for the `parameters` of the template. They become environment variables.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parameters: BTreeMap<String, String>,
-    /// CPU, memory and disk space.
+    /// One of the `sizes` of the template [default: the first one that the owner may use and that covers `resources`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<String>,
+    /// CPU, memory, GPUs and disk space.
     #[serde(default)]
     pub resources: Resources,
     /// Use the persistent home with the name of the template [default: from the template, or `false`]. Otherwise the home is
@@ -284,7 +243,7 @@ pub struct CreateSession {
     /// Hibernate the session after this time without user activity, up to 366 days [default: from the template, or never].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_timeout: Option<HumanDuration>,
-    /// Stop the session after this time, whatever its state, up to 366 days [default: never].
+    /// Stop the session after this time, whatever its state, up to 366 days [default and maximum: from the template, or never].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_session_duration: Option<HumanDuration>,
     /// Up to 32 tags of up to 256 bytes each, for filters.
@@ -293,9 +252,9 @@ pub struct CreateSession {
     /// Requirements for the agent.
     #[serde(default)]
     pub placement: Placement,
-    /// Behavior if no agent has enough free capacity [default: `reject`].
-    #[serde(default)]
-    pub when_full: WhenFull,
+    /// Behavior if no agent has enough free capacity [default: from the template, or `reject`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub when_full: Option<WhenFull>,
 }
 
 impl CreateSession {
@@ -309,6 +268,7 @@ impl CreateSession {
             args: None,
             env: BTreeMap::new(),
             parameters: BTreeMap::new(),
+            size: None,
             resources: Resources::default(),
             persistent_home: None,
             home: None,
@@ -319,7 +279,7 @@ impl CreateSession {
             max_session_duration: None,
             tags: Vec::new(),
             placement: Placement::default(),
-            when_full: WhenFull::default(),
+            when_full: None,
         }
     }
 
@@ -410,7 +370,7 @@ impl CreateSession {
     /// Waits for capacity instead of failing.
     #[must_use]
     pub fn queue(mut self) -> Self {
-        self.when_full = WhenFull::Queue;
+        self.when_full = Some(WhenFull::Queue);
         self
     }
 }
@@ -469,7 +429,7 @@ pub struct Session {
     pub state: SessionState,
     /// Human-readable reason of the state; may be empty.
     pub reason: String,
-    /// Agent that runs the session; `null` while the session waits for an agent.
+    /// Agent that runs the session; `null` while the session waits for an agent, or sleeps without one.
     pub agent_id: Option<AgentId>,
     /// `true` if the session has not ended and its agent is offline. `state` is then the last known state.
     #[serde(default)]
@@ -480,7 +440,20 @@ pub struct Session {
     /// Separation from the other sessions of its agent; `null` if the agent does not report it, and in events.
     #[serde(default, deserialize_with = "lenient::or_unknown")]
     pub isolation: Option<Isolation>,
-    /// Reserved CPU and memory, and the limit of disk space.
+    /// Condition of its program while it is hibernated or waits for room to wake; otherwise `null`.
+    #[serde(default, deserialize_with = "lenient::or_unknown")]
+    pub sleep: Option<Sleep>,
+    /// `true` if its template, or its owner's rights to shared folders, have changed. A restart with `update` applies that.
+    /// Always `false` in events.
+    #[serde(default)]
+    pub outdated: bool,
+    /// Name of its size; `null` if the template has no sizes.
+    #[serde(default)]
+    pub size: Option<String>,
+    /// Shared folders that it mounts.
+    #[serde(default)]
+    pub folders: Vec<SessionFolder>,
+    /// Resources while it is awake. `cpuRequest` is absent if it equals `cpu`, and `gpu` if it is 0.
     #[serde(deserialize_with = "lenient::resources")]
     pub resources: Resources,
     /// `true` if the home directory is kept when the session ends.
@@ -496,6 +469,9 @@ pub struct Session {
     pub drain_deadline: Option<Time>,
     /// Time without user activity after which the session hibernates; `null` if it never does.
     pub idle_timeout: Option<HumanDuration>,
+    /// Time after which its pause becomes a stop; `null` if it never does.
+    #[serde(default)]
+    pub stop_after: Option<HumanDuration>,
     /// Time after which the session is stopped; `null` if there is no limit.
     pub max_session_duration: Option<HumanDuration>,
     /// Tags for filters.
@@ -665,7 +641,7 @@ pub struct SessionList {
 }
 
 /// Body of `POST /sessions/{name}/restart`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RestartSession {
@@ -677,6 +653,29 @@ pub struct RestartSession {
     /// snapshot. Until then, the old program may still run [default: `false`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub from_save: bool,
+    /// Use the current template, with all checks of a new session. The choices of the creator stay. The session may move to another
+    /// agent; if the request is refused, it runs on [default: `false`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub update: bool,
+    /// Another size, which replaces the CPU, memory and GPUs that were chosen before. Implies `update`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size: Option<String>,
+    /// Other resources. Implies `update`.
+    #[serde(default)]
+    pub resources: Resources,
+    /// Other values for `parameters` of the template. Implies `update`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub parameters: BTreeMap<String, String>,
+}
+
+impl RestartSession {
+    /// Returns true if `update` is set or implied.
+    pub fn is_update(&self) -> bool {
+        self.update
+            || self.size.is_some()
+            || self.resources != Resources::default()
+            || !self.parameters.is_empty()
+    }
 }
 
 /// Response to requests that delete, restart, hibernate or wake a session. The agent executes the action after the response.

@@ -13,8 +13,9 @@ use crate::duration::HumanDuration;
 pub use crate::health_check::{HealthCheck, HttpCheck, TcpCheck};
 use crate::lenient::{self, Fallback};
 pub use crate::port::AppProtocol;
-use crate::session::{HostLostPolicy, Resources, RestartPolicy};
-use crate::{Cpu, Memory, TemplateName, Time, UserName};
+pub use crate::resources::{ManifestFolder, Size};
+use crate::session::{HostLostPolicy, Placement, Resources, RestartPolicy, WhenFull};
+use crate::{Memory, TemplateName, Time, UserName};
 
 /// Maximum size of the image of an icon in bytes. Nodes keep icons in memory, and lists of templates contain them.
 pub const MAX_ICON_BYTES: usize = 64 << 10;
@@ -162,13 +163,27 @@ pub struct ManifestSpec {
     /// Variables whose values users choose for each session, also if `allowEnv` is false.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub parameters: Vec<Parameter>,
-    /// Mounted volumes. Ignored for processes.
+    /// Mounted volumes. Except for the home, they need an agent with containers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volume_mounts: Vec<ManifestMount>,
-    /// CPU and memory of sessions that do not request any [default: `500m` and `512Mi`]. Missing values are taken from
-    /// the objects `limits` and `requests`, in this order, if they are given as in Kubernetes.
-    #[serde(default, deserialize_with = "default_resources")]
+    /// Resources of sessions that do not request any [default: `500m` and `512Mi`]. Missing values are taken from
+    /// the objects `limits` and `requests`, in this order, if they are given as in Kubernetes. `requests.cpu` is `cpuRequest`,
+    /// and `nvidia.com/gpu` or `amd.com/gpu` is `gpu`.
+    #[serde(default, deserialize_with = "crate::resources::of_template")]
     pub default_resources: Resources,
+    /// Menu of sizes. A session gets the one that its creator names, or else the first that fits. Users see only those that they
+    /// may use.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sizes: Vec<Size>,
+    /// Requirements for the agents of its sessions. Users can only add to them.
+    #[serde(default, skip_serializing_if = "Placement::is_empty")]
+    pub placement: Placement,
+    /// Default of `whenFull` for its sessions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub when_full: Option<WhenFull>,
+    /// Shared folders. Sessions run only on agents that offer all of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub folders: Vec<ManifestFolder>,
     /// Size of `/dev/shm`, which counts as memory of the session [default and maximum: its memory].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shm_size: Option<Memory>,
@@ -178,6 +193,12 @@ pub struct ManifestSpec {
     /// Default of `idleTimeout` for its sessions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub idle_timeout: Option<HumanDuration>,
+    /// Stop the program of a session that has been paused for this long, which frees its memory and GPUs [default: never].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_after: Option<HumanDuration>,
+    /// Default and maximum of `maxSessionDuration` for its sessions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_session_duration: Option<HumanDuration>,
     /// Default of `restart` for its sessions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart: Option<RestartPolicy>,
@@ -217,10 +238,10 @@ pub struct ManifestSpec {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hibernate: Option<HibernateMode>,
     /// Connections that sessions may open [default: `public`, on agents that isolate sessions]. Other agents restrict nothing,
-    /// and take no session of a template that sets `public` or `none`.
+    /// and take no session of a template that sets `public`, `restricted` or `none`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<Network>,
-    /// Further addresses or networks that sessions can reach with `network: public`, such as `10.1.0.0/16`.
+    /// Addresses or networks that sessions can reach with `network: restricted`, or in addition to `public`, such as `10.1.0.0/16`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Vec<String>))]
     pub allowed_networks: Vec<Cidr>,
@@ -237,24 +258,6 @@ pub struct ManifestSpec {
     pub storage_class: Option<String>,
 }
 
-fn default_resources<'de, D: Deserializer<'de>>(from: D) -> Result<Resources, D::Error> {
-    #[derive(Deserialize)]
-    struct Amounts {
-        cpu: Option<Cpu>,
-        memory: Option<Memory>,
-        disk: Option<Memory>,
-        limits: Option<Box<Amounts>>,
-        requests: Option<Box<Amounts>>,
-    }
-    let own = Amounts::deserialize(from)?;
-    let all = [Some(&own), own.limits.as_deref(), own.requests.as_deref()];
-    Ok(Resources {
-        cpu: all.iter().flatten().find_map(|amounts| amounts.cpu),
-        memory: all.iter().flatten().find_map(|amounts| amounts.memory),
-        disk: all.iter().flatten().find_map(|amounts| amounts.disk),
-    })
-}
-
 /// Method of hibernation: `pause` or `restart`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
@@ -266,7 +269,7 @@ pub enum HibernateMode {
     Restart,
 }
 
-/// Connections that a session may open: `public`, `outbound` or `none`. Its ports open through Regent in all cases.
+/// Connections that a session may open: `public`, `outbound`, `restricted` or `none`. Its ports open through Regent in all cases.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
@@ -276,6 +279,8 @@ pub enum Network {
     Public,
     /// The session can reach everything that its machine reaches, except the loopback address.
     Outbound,
+    /// The session can reach only `allowedNetworks`, and gets no DNS.
+    Restricted,
     /// The session can connect only to itself.
     None,
 }
@@ -350,6 +355,13 @@ pub struct ManifestMount {
     /// Docker only: directory of the host to mount instead of a volume. The configuration of the agent must allow it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_path: Option<String>,
+}
+
+impl ManifestMount {
+    /// Returns whether this is the home folder. StreamSpace's templates name it `user-home`.
+    pub fn is_home(&self) -> bool {
+        self.host_path.is_none() && matches!(self.name.as_str(), "home" | "user-home")
+    }
 }
 
 /// Security settings of a container. The configuration of the agent must allow privileges beyond the default.

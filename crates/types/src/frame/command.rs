@@ -64,6 +64,15 @@ pub struct StartSession {
     /// CPU limit [default: none].
     #[serde(default)]
     pub cpu: Option<Cpu>,
+    /// Reserved CPU [default: the limit].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_request: Option<Cpu>,
+    /// Number of GPUs [default: 0]. The start must not succeed without them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub gpu: Option<u32>,
+    /// Names of the `folders` of the manifest to which the session may write.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub writable_folders: Vec<String>,
     /// Limit of disk space [default: none].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk: Option<Memory>,
