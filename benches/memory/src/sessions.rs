@@ -4,7 +4,7 @@ use regent_state::operation::{
     AgentConnected, CommandReport, CreateSession, CreateToken, InitCluster, RegisterAgent,
 };
 use regent_state::record::{
-    AgentFields, Capabilities, Capacity, Labels, SessionOptions, Subject, Tags, TokenFields, WaiterLocation,
+    AgentFields, Capabilities, Capacity, Choices, Labels, Subject, Tags, TokenFields, WaiterLocation,
 };
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Request, State};
 use regent_types::{
@@ -54,13 +54,11 @@ pub(crate) fn running_sessions(count: usize, labelling: Labelling) -> State {
             command: id.clone(),
             user: user.clone(),
             template: TemplateName::new("sleep").expect("a word is a name"),
-            cpu: None,
-            memory: None,
             tags,
-            queue: true,
+            queue: Some(true),
             is_named: false,
             manifest: None,
-            options: SessionOptions::default(),
+            choices: Choices::default(),
         };
         apply(
             &mut state,

@@ -23,6 +23,7 @@ use crate::record::{
     Lease, RenewedBy, Scheduling, SessionState, SetByOperator, Subject, Usage, WaiterLocation,
 };
 use crate::sessions::exclusive::PreviousAgent;
+use crate::sessions::loss_policy::is_restored_automatically;
 use crate::sessions::reported::ReportedSession;
 use crate::sessions::{hosts, sync};
 use crate::store::tables::EventKind;
@@ -210,7 +211,7 @@ fn describe(mut agent: Agent, op: &RegisterAgent, by_operator: bool) -> Agent {
 pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
     txn.authorize(Permission::DeleteAgent)?;
     let agent = find(txn, id)?;
-    let live = agent.allocated.sessions;
+    let live = agent.allocated.live();
     if live > 0 && !force {
         return Err(Rejection::WrongState(format!(
             "agent {id} has {live} live sessions; drain it first, or use --force to lose them"
@@ -218,12 +219,13 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
     }
     let homes = txn.state().homes_of_agent(id);
     let homes = homes
-        .filter(|home| home.state == HomeState::Persistent && home.storage.is_none())
+        .filter(|home| home.storage.is_none())
+        .filter(|home| home.state == HomeState::Persistent || txn.state().session_in(home).is_some())
         .count();
     if homes > 0 && !force {
         return Err(Rejection::WrongState(format!(
-            "agent {id} has {homes} persistent homes, which `regent home list --agent {id}` shows; delete them first, or \
-             use --force to leave them behind"
+            "agent {id} has {homes} persistent homes or homes of sleeping sessions; see `regent home list --agent {id}`. \
+             A drain, or `regent agent lost`, moves those that are saved. Delete the others, or use --force to leave them behind"
         )));
     }
     if live > 0
@@ -231,7 +233,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
         && txn.state().sessions_of_agent(id).any(|session| {
             session.options.is_movable()
                 || session.state.is_restoring()
-                || hosts::is_restored_automatically(txn.state(), session)
+                || is_restored_automatically(txn.state(), session)
         })
     {
         // Its sessions must not be placed on it again.

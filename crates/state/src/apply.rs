@@ -167,7 +167,7 @@ mod tests {
     }
 
     fn put(name: &str) -> Operation {
-        Operation::PutTemplate(PutTemplate {
+        Operation::PutTemplate(Box::new(PutTemplate {
             name: TemplateName::new(name).unwrap(),
             manifest: Manifest {
                 text: "{}".to_owned().into(),
@@ -179,7 +179,7 @@ mod tests {
             if_match: None,
             settings: TemplateSettings::default(),
             optional: TemplateFields::default(),
-        })
+        }))
     }
 
     /// The digest detects a nondeterministic operation at the revision at which it happens, and keeps the difference.

@@ -72,6 +72,7 @@ impl State {
             cpu: user.quota.cpu.or(default.cpu),
             memory: user.quota.memory.or(default.memory),
             disk: user.quota.disk.or(default.disk),
+            gpu: user.quota.gpu.or(default.gpu),
             optional: user.quota.optional,
         }
     }

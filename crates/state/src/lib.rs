@@ -62,12 +62,13 @@ pub mod record {
     pub use crate::leases::record::*;
     pub use crate::members::record::*;
     pub use crate::providers::record::*;
+    pub use crate::sessions::options::*;
     pub use crate::sessions::record::*;
     pub use crate::sessions::tags::Tags;
     pub use crate::templates::record::*;
     pub use crate::time::{Deadline, Timestamp};
     pub use crate::tokens::record::*;
-    pub use crate::usage::{Charge, Usage, UsageFields};
+    pub use crate::usage::{Charge, Reservation, Usage, UsageFields};
     pub use crate::users::record::*;
 }
 

@@ -50,6 +50,7 @@ pub use crate::sessions::create::CreateSession;
 pub use crate::sessions::reported::{ReportFields, ReportedSession, ReportedStart, ReportedState};
 pub use crate::sessions::reports::ReportSession;
 pub use crate::sessions::requests::{PatchFields, PatchSession, RequestFields, SessionOperation};
+pub use crate::sessions::update::UpdateSession;
 pub use crate::templates::PutTemplate;
 pub use crate::tokens::CreateToken;
 pub use crate::users::CreateUser;
@@ -104,7 +105,7 @@ pub enum Operation {
     /// Updates a session from a report of its agent.
     ReportSession(ReportSession),
     /// Creates or updates a template.
-    PutTemplate(PutTemplate),
+    PutTemplate(Box<PutTemplate>),
     /// Deletes a template. Its sessions keep their copy of the manifest.
     DeleteTemplate { name: TemplateName },
     /// Creates a user.
@@ -459,6 +460,10 @@ pub enum Operation {
     FinishOrder(FinishOrder),
     /// Sets the limits of users who have none of their own.
     SetDefaultQuota(Quota),
+    /// Restarts a session with its current template, and possibly with another size.
+    UpdateSession(Box<UpdateSession>),
+    /// Takes a hibernated session from its agent, after `stopAfter` or for a drain. It stays asleep.
+    StopHibernated(SessionOperation),
 }
 
 impl Operation {
@@ -481,8 +486,10 @@ impl Operation {
             Self::DeleteHome(path) => homes::delete(txn, path),
             Self::AssignHome { home, user, name } => homes::assign(txn, home, user, name.as_ref()),
             Self::ReportHomes { agent, epoch, homes } => homes::report(txn, agent, *epoch, homes),
-            Self::HibernateSession(op) => sessions::requests::hibernate(txn, op),
-            Self::WakeSession(op) => sessions::requests::wake(txn, op),
+            Self::HibernateSession(op) => sessions::sleep::hibernate(txn, op),
+            Self::WakeSession(op) => sessions::sleep::wake(txn, op),
+            Self::StopHibernated(op) => sessions::sleep::stop(txn, op),
+            Self::UpdateSession(op) => sessions::update::update(txn, op),
             Self::RestartSession(op) if op.from_save => sessions::hosts::continue_from_save(txn, op),
             Self::RestartSession(op) => sessions::requests::restart(txn, op),
             Self::MoveSession(op) => sessions::hosts::begin_move(txn, op),
@@ -670,11 +677,13 @@ impl Operation {
         match self {
             Self::PutTemplate(op) if faults::needs_next_level(&op.name) => LATEST_LEVEL + 1,
             Self::PutTemplate(op) => op.optional.level().max(op.settings.optional.level()),
-            Self::CreateSession(op) => op.options.optional.level(),
+            Self::CreateSession(op) => op.choices.optional.level(),
+            Self::UpdateSession(op) => op.request.optional.level(),
             Self::DeleteSession(op)
             | Self::EndSession(op)
             | Self::HibernateSession(op)
             | Self::WakeSession(op)
+            | Self::StopHibernated(op)
             | Self::RestartSession(op)
             | Self::MoveSession(op) => op.optional.level(),
             Self::PatchSession(op) => op.optional.level(),

@@ -3,12 +3,14 @@
 //! Writes are authorized when they are applied. So a revoked token cannot change anything, even through a node that has
 //! not applied the revocation yet. `docs/security.md` has the resulting table, which a test compares with the API.
 
+use std::collections::BTreeSet;
+
 use regent_types::{AgentId, LeaseName, Principal, Revision, UserName};
 
 use crate::actor::Identity;
 use crate::outcome::Rejection;
 use crate::record::{
-    Agent, Command, Home, HomeState, JoinScope, Lease, Role, Session, Subject, Template, User,
+    Agent, Command, Home, HomeState, JoinScope, Lease, Role, Session, Subject, Template, User, Writers,
 };
 use crate::state::State;
 use crate::store::tables::AnyRecord;
@@ -139,7 +141,8 @@ pub(crate) fn owner_may(state: &State, owner: &Principal, permission: Permission
     role.is_some_and(|role| decide(state, owner, role, permission).is_ok())
 }
 
-/// Returns why a session must neither start nor be used: its owner has lost access to its template, or to this agent.
+/// Returns why a session must neither start nor be used: its owner has lost access to its template, its size, a folder to
+/// which it writes, or this agent.
 pub(crate) fn exclusion(state: &State, session: &Session, agent: Option<&AgentId>) -> Option<String> {
     let name = &session.user;
     let template = &session.template;
@@ -157,7 +160,52 @@ pub(crate) fn exclusion(state: &State, session: &Session, agent: Option<&AgentId
     if !may_use_template {
         return Some(format!("user {name} may no longer use template {template}"));
     }
+    if let Some(right) = state
+        .template(template)
+        .and_then(|template| lost_right(owner, session, template))
+    {
+        return Some(format!(
+            "user {name} may no longer {right}; `regent session restart {} --update` continues without that",
+            session.name
+        ));
+    }
     exclusion_from_agent(state, owner, agent?)
+}
+
+/// Returns a right that a session uses, and that its template no longer gives to its owner. It completes "may no longer".
+fn lost_right(owner: &User, session: &Session, template: &Template) -> Option<String> {
+    let options = &session.options;
+    let settings = &template.settings;
+    let size = settings
+        .sizes
+        .iter()
+        .find(|size| Some(&size.name) == options.size.as_ref());
+    // A size that was renamed or removed keeps the groups that it had.
+    let groups = size.map_or(&options.size_groups, |size| &size.groups);
+    if let Some(name) = &options.size
+        && !may_use_size(owner, groups)
+    {
+        return Some(format!("use size {name}"));
+    }
+    let folder = options
+        .writable_folders
+        .iter()
+        .find(|folder| !may_write(owner, template, folder))?;
+    Some(format!("write to folder {folder}"))
+}
+
+/// Returns true if the sessions of a user may have a size that is for these groups.
+pub fn may_use_size(user: &User, groups: &BTreeSet<String>) -> bool {
+    groups.is_empty() || user.role >= Role::Operator || !groups.is_disjoint(&user.groups)
+}
+
+/// Returns true if a template lets the sessions of a user write to a shared folder. No role is exempt.
+pub(crate) fn may_write(user: &User, template: &Template, folder: &str) -> bool {
+    match template.settings.folders.get(folder) {
+        Some(Writers::All) => true,
+        Some(Writers::Groups(groups)) => !groups.is_disjoint(&user.groups),
+        None => false,
+    }
 }
 
 /// Returns why a user may no longer read what her sessions have written on an agent.

@@ -77,6 +77,7 @@ impl PutTemplate {
             created_at: old.map_or(now, |old| old.created_at),
             updated_at: now,
             changed: Revision(0),
+            version: Revision(0),
             settings,
             first_lock,
             optional: self.optional.clone(),

@@ -11,7 +11,7 @@ use crate::commands::delivery;
 use crate::homes::saves::SavedHome;
 use crate::limits::MAX_PREFETCHES;
 use crate::operation::{Operation, RequestFields, SessionOperation};
-use crate::record::{Agent, Session, SessionState, SessionTimer, Timestamp};
+use crate::record::{AfterStop, Agent, Session, SessionState, SessionTimer, Timestamp};
 use crate::sessions::hosts::{self, DrainStep};
 use crate::sessions::{overdue, transfers};
 use crate::state::State;
@@ -139,9 +139,17 @@ impl Search<'_> {
         let late_at = agent.drain_deadline().map(|at| at.0).filter(|at| *at <= self.now);
         let mut prefetches = 0;
         let mut sessions = state.sessions_of_agent(id);
-        let mut is_moving = sessions.any(|session| matches!(session.state, SessionState::Moving { .. }));
+        let mut is_moving = sessions.any(|session| {
+            matches!(
+                session.state,
+                SessionState::Moving {
+                    then: AfterStop::Start,
+                    ..
+                }
+            )
+        });
         for home in state.saved_homes_on(id).filter(|home| home.saves.writer == *id) {
-            match (&home.session, home.saves.target()) {
+            match (home.placed_session(), home.saves.target()) {
                 (None, None) => self.review(&home),
                 (Some(_), Some(_)) if home.saves.obstacle().is_none() => prefetches += 1,
                 _ => {}
@@ -151,6 +159,7 @@ impl Search<'_> {
             let saves = state.saves_of_session(session);
             let operation = match hosts::drain_step(state, session, agent, self.now) {
                 Some(DrainStep::End) => Operation::EndSession,
+                Some(DrainStep::StopHibernated) => Operation::StopHibernated,
                 Some(DrainStep::Prefetch(..)) if prefetches < MAX_PREFETCHES => {
                     prefetches += 1;
                     Operation::MoveSession
@@ -194,6 +203,10 @@ impl Search<'_> {
             },
             SessionTimer::Restart => {
                 Operation::RestartSession(self.request(session, format!("restarted: {}", session.reason)))
+            }
+            SessionTimer::Stop => {
+                let limit = HumanDuration(options.stop_after.unwrap_or_default());
+                Operation::StopHibernated(self.request(session, format!("stopped after a pause of {limit}")))
             }
             SessionTimer::MaxDuration => {
                 let limit = HumanDuration(options.max_duration.unwrap_or_default());

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use regent_state::operation::{AgentConnected, CreateCommand, CreateSession, InitCluster, RegisterAgent};
 use regent_state::record::{
-    Action, AgentFields, Capabilities, Capacity, CapacityFields, SessionOptions, WaiterLocation,
+    Action, AgentFields, Capabilities, Capacity, CapacityFields, Choices, Resources, WaiterLocation,
 };
 use regent_state::{
     Caller, Leadership, Meta, Operation, Request, State, StateDecoder, decode_applied, encode_applied,
@@ -134,6 +134,7 @@ fn requests() -> Vec<Request> {
             max_sessions: Some(10),
             cpu: Some(8_000),
             memory: None,
+            gpu: None,
             optional: CapacityFields::default(),
         },
         labels: BTreeMap::new(),
@@ -163,16 +164,19 @@ fn requests() -> Vec<Request> {
         command: CommandId::new("c-1").expect("it is one"),
         user: UserName::new("admin").expect("it is one"),
         template: "demo".parse().expect("it is one"),
-        cpu: Some(500),
-        memory: Some(1 << 30),
         tags: vec!["a".to_owned()].into(),
-        queue: true,
+        queue: Some(true),
         is_named: false,
         manifest: None,
-        options: SessionOptions {
-            idle_timeout: Some(60_000),
+        choices: Choices {
+            resources: Resources {
+                cpu: Some(500),
+                memory: Some(1 << 30),
+                ..Resources::default()
+            },
+            idle_timeout: Some(Some(60_000)),
             max_duration: Some(600_000),
-            ..SessionOptions::default()
+            ..Choices::default()
         },
     };
     let command = CreateCommand {

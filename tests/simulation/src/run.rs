@@ -521,7 +521,7 @@ impl Simulation {
             let wanted = match session.state {
                 SessionState::Running { .. } => Some(ObservedState::Running),
                 // The agent has lost it; only the record says that it is hibernated.
-                SessionState::Hibernated { needs_restart: true } => None,
+                SessionState::Hibernated { .. } if session.agent.is_none() => None,
                 SessionState::Hibernated { .. } => Some(ObservedState::Hibernated),
                 SessionState::Terminated { .. } | SessionState::Failed { .. } | SessionState::Lost { .. } => {
                     None

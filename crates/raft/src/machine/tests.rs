@@ -92,7 +92,7 @@ pub(crate) fn request(number: u64, len: usize) -> Request {
     Request {
         caller: Caller::Node(NodeId(1)),
         idempotency: None,
-        operation: Operation::PutTemplate(PutTemplate {
+        operation: Operation::PutTemplate(Box::new(PutTemplate {
             name: TemplateName::new(format!("t{number}")).unwrap(),
             manifest: Manifest {
                 text: text.into(),
@@ -104,7 +104,7 @@ pub(crate) fn request(number: u64, len: usize) -> Request {
             if_match: None,
             settings: TemplateSettings::default(),
             optional: TemplateFields::default(),
-        }),
+        })),
     }
 }
 

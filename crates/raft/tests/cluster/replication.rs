@@ -353,7 +353,7 @@ async fn diverged_node_stops_serving() -> Test {
     cluster.nodes[&odd].skew(1).await;
     let other = cluster.follower().await;
     // The injected fault changes the timestamp of a template. Then write past two checkpoints.
-    let put = Operation::PutTemplate(PutTemplate {
+    let put = Operation::PutTemplate(Box::new(PutTemplate {
         name: TemplateName::new("odd")?,
         manifest: Manifest {
             text: "{}".to_owned().into(),
@@ -365,7 +365,7 @@ async fn diverged_node_stops_serving() -> Test {
         if_match: None,
         settings: TemplateSettings::default(),
         optional: TemplateFields::default(),
-    });
+    }));
     let request = Request {
         operation: put,
         ..make_user("nobody")

@@ -1,6 +1,6 @@
 //! Agents, their connections, and their capacity.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -217,6 +217,8 @@ pub struct Capabilities {
     pub home_storage: Option<String>,
     /// Boot id of its machine. Only agents that can save homes report it.
     pub machine: Option<String>,
+    /// Names of its shared folders. Agents with the same name see the same files.
+    pub folders: BTreeSet<String>,
     /// Optional fields.
     pub optional: CapabilityFields,
 }
@@ -283,6 +285,8 @@ pub struct Capacity {
     pub cpu: Option<u64>,
     /// Memory in bytes.
     pub memory: Option<u64>,
+    /// Number of GPUs. Here, `None` means that there are none.
+    pub gpu: Option<u32>,
     /// Optional fields.
     pub optional: CapacityFields,
 }
@@ -304,6 +308,7 @@ impl Capacity {
             max_sessions: smaller(self.max_sessions, ceiling.max_sessions),
             cpu: smaller(self.cpu, ceiling.cpu),
             memory: smaller(self.memory, ceiling.memory),
+            gpu: self.gpu.map(|own| own.min(ceiling.gpu.unwrap_or(own))),
             optional: CapacityFields::default(),
         }
     }
@@ -315,6 +320,7 @@ impl Capacity {
             max_sessions: self.max_sessions.or(other.max_sessions),
             cpu: self.cpu.or(other.cpu),
             memory: self.memory.or(other.memory),
+            gpu: self.gpu.or(other.gpu),
             optional: CapacityFields::default(),
         }
     }

@@ -14,6 +14,7 @@ use crate::policy::Permission;
 use crate::record::{Action, Agent, Command, CommandState, Payload, Session, SessionState};
 use crate::sessions::commands as effects;
 use crate::sessions::requests::{self, RequestFields, SessionOperation};
+use crate::sessions::sleep;
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -60,8 +61,8 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateCommand) -> Applied {
             "cannot be remove_home; delete the home instead",
         )),
         Action::StopSession => session_action(txn, op, requests::end),
-        Action::HibernateSession => session_action(txn, op, requests::hibernate),
-        Action::WakeSession => session_action(txn, op, requests::wake),
+        Action::HibernateSession => session_action(txn, op, sleep::hibernate),
+        Action::WakeSession => session_action(txn, op, sleep::wake),
         Action::Custom(name) => custom(txn, op, name),
     }
 }
@@ -83,7 +84,13 @@ fn session_action(
             format!("is required for {}", op.action),
         ));
     };
-    require_session_on(txn.state(), name, &op.agent)?;
+    let session = require_session_on(txn.state(), name, &op.agent)?;
+    // This comes before any change, because the answer must be a command of this agent.
+    if op.action != Action::StopSession && sleep::needs_placement(txn.state(), &session) {
+        return Err(Rejection::WrongState(format!(
+            "session {name} cannot continue on its agent now; wake the session instead"
+        )));
+    }
     let operation = SessionOperation {
         name: name.clone(),
         command: op.id.clone(),

@@ -92,6 +92,11 @@ impl Claim {
         }
     }
 
+    /// Returns true if other agents can get the files: from saves, or on shared storage.
+    pub(crate) fn can_follow(&self, state: &State) -> bool {
+        self.saves(state).is_some() || self.place().is_some_and(|place| place.storage.is_some())
+    }
+
     /// Returns the id of a home that has a record.
     pub(crate) fn recorded_id(&self) -> Option<HomeId> {
         match self {
@@ -367,7 +372,14 @@ pub(crate) fn record_if_saved(txn: &mut Txn<'_>, session: &mut Session) {
         return;
     };
     let is_drained = txn.state().agent(agent).is_some_and(|agent| agent.is_draining());
-    if (is_drained || session.options.is_movable())
+    if is_drained || session.options.is_movable() {
+        record_temporary(txn, session);
+    }
+}
+
+/// Gives a temporary home a record, if an agent may have files of it.
+pub(crate) fn record_temporary(txn: &mut Txn<'_>, session: &mut Session) {
+    if session.home.unrecorded_on().is_some()
         && let Some(home) = record_of_temporary(txn, session)
     {
         session.home = SessionHome::Recorded(put(txn, home).id);

@@ -37,7 +37,7 @@ use regent_types::{AgentId, HomeId, Revision, TemplateName};
 use self::record::{Folder, OldCopy, SaveFields, SaveHistory, SaveJobs, SaveProfile, SaveRequests, Saves};
 use super::record::{Files, Home, HomeState, SessionHome};
 use crate::limits::{MAX_OLD_COPIES, REPOSITORY_RETENTION_MS};
-use crate::record::{Agent, Isolation, Move, MovePhase, Placement, SaveRules, Session};
+use crate::record::{Agent, Isolation, Move, MovePhase, Placement, SaveRules, Session, Sleep};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -63,6 +63,15 @@ pub struct SavedHome {
     pub saves: Arc<Saves>,
     /// Session that uses the home.
     pub session: Option<Arc<Session>>,
+}
+
+impl SavedHome {
+    /// Returns the session that decides where the home is. One that sleeps without an agent does not.
+    pub(crate) fn placed_session(&self) -> Option<&Arc<Session>> {
+        self.session
+            .as_ref()
+            .filter(|session| !session.sleeps_without_agent())
+    }
 }
 
 impl State {
@@ -150,7 +159,7 @@ impl State {
     fn is_quiet(&self, home: &SavedHome) -> bool {
         if let Some(session) = &home.session {
             let waits_for_start = session.is_queued() || session.state.is_restoring();
-            if !waits_for_start {
+            if !waits_for_start && session.state.sleep() != Some(Sleep::Stopped) {
                 return false;
             }
         }

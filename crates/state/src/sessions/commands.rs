@@ -9,9 +9,9 @@ use arcstr::ArcStr;
 use regent_types::frame::Exclusive;
 use regent_types::session::SessionState as StateKind;
 
-use super::exclusive;
 use super::lifecycle::{self, EndCause, update};
 use super::requests::wrong_state;
+use super::{exclusive, sleep};
 use crate::commands::{self, NewCommand, derived_id, was_sent};
 use crate::homes::{self, claim};
 use crate::limits::{SEND_TIMEOUT_MS, SESSION_MARGIN_MS, cut};
@@ -152,7 +152,7 @@ fn advance(
             lifecycle::running(txn, session.with_details(url, metadata), reason, waits_for);
         }
         Action::HibernateSession => {
-            lifecycle::hibernated(txn, session.with_details(url, metadata), &session.reason);
+            sleep::confirm(txn, session.with_details(url, metadata), &session.reason);
         }
         Action::StopSession if matches!(session.state, SessionState::Moving { .. }) => {
             lifecycle::stopped_for_move(txn, &session);
@@ -227,9 +227,9 @@ pub(crate) fn failed(txn: &mut Txn<'_>, command: &Command, error: &str) {
     lifecycle::revert(txn, &session, &format!("{what} failed: {error}"));
     let is_replaced =
         (txn.state().session_of(command)).is_some_and(|current| current.generation > command.generation);
-    // The end of an exclusive session queues its own stop.
+    // The end of an exclusive session queues its own stop, and so does a failed wake.
     let may_run = was_sent(command) && !session.options.is_exclusive();
-    if command.action == Action::StartSession && may_run && !is_replaced {
+    if is_plain_start(command, &session) && may_run && !is_replaced {
         // Ends what may still run on the agent. The session does not wait for it.
         let id = derived_id(txn);
         let agent = command.agent.clone();
@@ -244,16 +244,13 @@ pub(crate) fn may_cancel(state: &State, command: &Command) -> Result<(), Rejecti
     };
     let id = &command.id;
     let name = &session.name;
-    if let SessionState::Terminating { previous, .. } = session.state
-        && (previous.is_none() || was_sent(command))
-    {
+    let is_final_stop = matches!(session.state, SessionState::Terminating { previous, .. } if previous.is_none() || was_sent(command));
+    if is_final_stop || matches!(session.state, SessionState::Moving { .. }) {
         return Err(Rejection::WrongState(format!(
             "command {id} cannot be cancelled: session {name} is already being stopped"
         )));
     }
-    if session.generation > 1
-        && (is_plain_start(command, &session) || session.state.kind() == StateKind::Restarting)
-    {
+    if session.generation > 1 && is_plain_start(command, &session) {
         return Err(Rejection::WrongState(format!(
             "command {id} cannot be cancelled: session {name} is restarting; delete the session instead"
         )));
@@ -318,15 +315,14 @@ pub(crate) fn may_retry(state: &State, command: &Command) -> Result<(), Rejectio
         (Action::Custom(_) | Action::RemoveHome, _) => Ok(()),
         (Action::StopSession, state) if state.is_final() => Ok(()),
         (Action::StopSession, _) => Err(wrong_state(session, "delete the session instead")),
-        (Action::HibernateSession, SessionState::Running { is_ready: true, .. })
-        | (Action::WakeSession, SessionState::Hibernated { needs_restart: false })
-            if is_current =>
-        {
-            Ok(())
-        }
+        (Action::HibernateSession, SessionState::Running { is_ready: true, .. }) if is_current => Ok(()),
         (Action::StartSession, _) => Err(wrong_state(
             session,
             "a start cannot be retried; restart the session instead",
+        )),
+        (Action::WakeSession, SessionState::Hibernated { .. }) => Err(wrong_state(
+            session,
+            "a wake needs room; wake the session instead",
         )),
         (Action::HibernateSession | Action::WakeSession, _) => {
             Err(wrong_state(session, "the command no longer applies"))
@@ -343,8 +339,6 @@ pub(crate) fn rerun(txn: &mut Txn<'_>, command: &Command) {
         (&command.action, &session.state)
     {
         lifecycle::hibernating(txn, &session, since, "");
-    } else if command.action == Action::WakeSession {
-        lifecycle::waking(txn, &session, "");
     }
 }
 

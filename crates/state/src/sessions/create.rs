@@ -11,15 +11,15 @@ use super::exclusive::{self, PreviousAgent};
 use super::lifecycle::{self, StartCause};
 use super::placement::Demand;
 use super::requests::{evict, make_room};
-use super::validate::{check_exclusive, check_span, check_tags};
-use super::{placement, quota};
+use super::validate::check_tags;
+use super::{placement, quota, resolve};
 use crate::homes::claim::{self, Claim};
 use crate::limits::{MAX_PLACED_AT_ONCE, MAX_WAITING, MAX_WAITING_EACH};
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::{Permission, has_limits, owner_may};
 use crate::record::{
-    Command, Manifest, Session, SessionFields, SessionHome, SessionOptions, SessionState, Tags, Template,
-    User,
+    Choices, Command, Manifest, Session, SessionFields, SessionHome, SessionOptions, SessionState, Tags,
+    Template, User,
 };
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
@@ -40,33 +40,25 @@ pub struct CreateSession {
     /// Manifest with the caller's changes, and the revision of the template that it is based on. Rejected if the template
     /// has changed since. `None` uses the template's manifest.
     pub manifest: Option<(Manifest, Revision)>,
-    /// CPU in thousandths of a core [default: the template's].
-    pub cpu: Option<u64>,
-    /// Memory in bytes [default: the template's].
-    pub memory: Option<u64>,
     pub tags: Tags,
-    pub options: SessionOptions,
-    /// Wait if no agent has capacity. Otherwise the request is rejected.
-    pub queue: bool,
+    pub choices: Choices,
+    /// Wait if no agent has capacity. Otherwise the request is rejected [default: as the template says].
+    pub queue: Option<bool>,
 }
 
 /// Creates a session, places it on an agent and queues its start command. If no agent has capacity, the session waits
 /// or is rejected, as requested.
 pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     txn.authorize(Permission::CreateSession(&op.user))?;
-    let options = match txn.state().template(&op.template) {
-        Some(template) => with_defaults(op.options.clone(), template),
-        None => op.options.clone(),
-    };
-    let tags = txn.share_tags(&op.tags);
-    let options = txn.share_options(&options);
     if txn.actor.client().is_none() {
         return Err(Rejection::Forbidden("only users can create sessions".to_owned()));
     }
+    let user = &txn.state().require::<User>(&op.user)?.clone();
+    let template = &require_template(txn, &op.template, user)?;
+    let options = txn.share_options(&resolve::options(template, user, &op.choices)?);
+    let tags = txn.share_tags(&op.tags);
 
     let state = txn.state();
-    let user = state.require::<User>(&op.user)?;
-    let template = require_template(txn, &op.template, user)?;
     let name = name_for(state, op, user, &options)?;
     let replaced = match state.session(&name) {
         Some(existing) if op.is_named || name != op.name => {
@@ -80,14 +72,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     let manifest = manifest_for(op, template)?;
     state.require_absent::<Command>(&op.command)?;
     check_tags(&tags)?;
-    if options.is_exclusive() {
-        check_exclusive(op.options.on_host_lost, manifest.needs)?;
-    }
-    check_span("idleTimeout", options.idle_timeout)?;
-    check_span("maxSessionDuration", options.max_duration)?;
-    let cpu = op.cpu.unwrap_or(template.cpu);
-    let memory = op.memory.unwrap_or(template.memory);
-    quota::check(state, user, cpu, memory)?;
+    quota::check_new(state, user, &options)?;
 
     let now = txn.now();
     let mut session = Session {
@@ -105,8 +90,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         generation: 0,
         started: Revision(0),
         home: SessionHome::Released,
-        cpu,
-        memory,
+        reserved: options.reservation(),
         tags,
         options,
         url: None,
@@ -128,7 +112,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     }
     let agent = match placement::choose(state, &Demand::requested(&session, &home)) {
         Ok(agent) => Ok(agent),
-        Err(reasons) if op.queue => {
+        Err(reasons) if op.queue.unwrap_or(template.settings.queues) => {
             check_waiting_limits(state, user)?;
             Err(placement::no_capacity_reason(&reasons))
         }
@@ -184,16 +168,16 @@ fn manifest_for(op: &CreateSession, template: &Template) -> Result<Manifest, Rej
 }
 
 /// Returns a template that the owner of a new session may use. It does not exist for a caller who may not use it.
-fn require_template<'a>(
-    txn: &'a Txn<'_>,
+pub(super) fn require_template(
+    txn: &Txn<'_>,
     name: &TemplateName,
     owner: &User,
-) -> Result<&'a Template, Rejection> {
+) -> Result<Arc<Template>, Rejection> {
     let template = txn.state().require::<Template>(name)?;
     let permission = Permission::UseTemplate(template);
     let user = &owner.name;
     if owner_may(txn.state(), &Principal::User(user.clone()), permission) {
-        Ok(template)
+        Ok(template.clone())
     } else if txn.may(permission) {
         Err(Rejection::Forbidden(format!(
             "template {name} is reserved, and not for user {user}"
@@ -230,24 +214,6 @@ fn name_for(
     }
 }
 
-/// Returns the options with the defaults and the rules of a template.
-fn with_defaults(mut options: SessionOptions, template: &Template) -> SessionOptions {
-    let settings = &template.settings;
-    if options.persistent_home.take().unwrap_or(settings.persistent_home) {
-        options.home.get_or_insert_with(|| (&template.name).into());
-    }
-    options.lock_id = template.lock_id();
-    options.idle_timeout = options.idle_timeout.or(settings.idle_timeout);
-    options.restart = options.restart.or(settings.restart);
-    options.max_restarts = options.max_restarts.or(settings.max_restarts);
-    options.on_host_lost = options.on_host_lost.or(settings.on_host_lost);
-    options.disk = options.disk.or(settings.disk);
-    options.exclusive.get_or_insert(settings.exclusive);
-    options.forbids_exec = settings.forbids_exec;
-    options.is_restricted = settings.allowed.is_some();
-    options
-}
-
 /// Rejects a new session unless it may replace the existing one of the same name.
 fn require_replaceable(state: &State, existing: &Session, user: &User) -> Result<(), Rejection> {
     let is_free = existing.user_id == user.id || existing.is_deleted || state.owner_of(existing).is_none();
@@ -261,7 +227,7 @@ fn require_replaceable(state: &State, existing: &Session, user: &User) -> Result
 }
 
 /// Rejects a session that would have to wait if the cluster or the user has too many waiting sessions.
-fn check_waiting_limits(state: &State, user: &User) -> Result<(), Rejection> {
+pub(super) fn check_waiting_limits(state: &State, user: &User) -> Result<(), Rejection> {
     if state.waiting_count() >= MAX_WAITING {
         return Err(Rejection::Busy(format!(
             "{MAX_WAITING} sessions are waiting for capacity, which is the maximum of the cluster; try again later"
@@ -286,7 +252,7 @@ pub(crate) fn place_queued(txn: &mut Txn<'_>, waiting: &[(SessionName, CommandId
         let Some(session) = state.session(name).cloned() else {
             continue;
         };
-        if !session.is_queued() || state.command(command).is_some() {
+        if !session.waits_for_room() || state.command(command).is_some() {
             continue;
         }
         if lifecycle::place(txn, &session, command.clone(), PreviousAgent::Await) {

@@ -34,7 +34,7 @@ pub(super) fn select(state: &State, session: &Session) -> Result<Vec<SessionName
         let ended = index.ended_of_user.get(&user.id);
         let all = index.by_user.get(&user.id).map_or(0, OrdSet::len);
         // The quota limits the number of live sessions.
-        let kept = all.saturating_sub(user.used.sessions as usize);
+        let kept = all.saturating_sub(user.used.live() as usize);
         let needed = Room {
             record: adds_record && all >= MAX_SESSIONS_EACH,
             bytes: 0,

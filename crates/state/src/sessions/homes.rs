@@ -8,7 +8,7 @@ use regent_types::{AgentId, HomeId, SnapshotName};
 
 use super::lifecycle::EndCause;
 use super::requests::wrong_state;
-use super::{lifecycle, placement, transfers};
+use super::{lifecycle, placement, sleep, transfers};
 use crate::commands;
 use crate::homes::saves::SavedHome;
 use crate::homes::saves::manifests::Manifest;
@@ -19,7 +19,7 @@ use crate::homes::{self, HomePath, claim};
 use crate::limits::cut;
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{Session, SessionHome, User};
+use crate::record::{AfterStop, Session, SessionHome, User};
 use crate::state::State;
 use crate::store::txn::Txn;
 
@@ -62,10 +62,19 @@ fn revert(txn: &mut Txn<'_>, home: &SavedHome, snapshot: &SnapshotName) -> Resul
     Ok(())
 }
 
-/// Ends the program of a session before a revert of its home. The session then waits for its files.
+/// Ends the program of a session before a revert of its home. The session then waits for its files, or stays asleep.
 fn stop_for_revert(txn: &mut Txn<'_>, session: &Session, snapshot: &SnapshotName) -> Result<(), Rejection> {
     match session.agent.clone() {
         Some(_) if session.state.is_restoring() => {}
+        _ if session.state.sleep().is_some() => {
+            let command = commands::derived_id(txn);
+            sleep::leave_agent(
+                txn,
+                session,
+                command,
+                &format!("stopped for the revert to snapshot {snapshot}"),
+            );
+        }
         Some(agent) if session.state.is_settled() => {
             let command = commands::derived_id(txn);
             lifecycle::moving(
@@ -73,6 +82,7 @@ fn stop_for_revert(txn: &mut Txn<'_>, session: &Session, snapshot: &SnapshotName
                 session,
                 agent,
                 command,
+                AfterStop::Start,
                 &format!("restarted for the revert to snapshot {snapshot}"),
             );
         }

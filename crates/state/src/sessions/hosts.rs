@@ -15,7 +15,8 @@
 //! | An agent does not find a home. | [`replace_home`] | The session gets its last save, or an empty home. |
 //!
 //! A session is *movable* if it has `onHostLost: replace` or is exclusive. With `restore`, it leaves a lost machine if it has a
-//! recent save. With `wait`, it stays until a person decides.
+//! recent save. With `wait`, it stays until a person decides, and so does one that may still write to a shared folder.
+//! A hibernated session that leaves its agent stays asleep.
 //!
 //! This file decides for one session. `drain` in `timers.rs` limits how many sessions of an agent move at a time.
 
@@ -26,14 +27,17 @@ use regent_types::{AgentId, Revision};
 
 use super::exclusive::PreviousAgent;
 use super::lifecycle::{self, EndCause, StartCause};
+use super::loss_policy::{
+    is_restored_automatically, may_move_without_stop, may_write_to_folder, restorable_home,
+};
 use super::placement::{self, Demand};
 use super::requests::{self, SessionOperation, wrong_state};
 use crate::commands::{self, NewCommand};
 use crate::homes::claim::{self, Claim};
-use crate::homes::saves::{SavedHome, moves};
+use crate::homes::saves::moves;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::Permission;
-use crate::record::{Action, Agent, Command, CommandState, HostLostPolicy, Lease, Payload, Saves, Session};
+use crate::record::{Action, AfterStop, Agent, Command, CommandState, Lease, Payload, Saves, Session, Sleep};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -67,12 +71,15 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
 
     // The homes of movable sessions stop waiting for a final save, so that they can follow their sessions.
     moves::abandon(txn, id, |home| {
-        (home.session.as_ref())
-            .is_some_and(|session| session.options.is_movable() && !session.state.is_ending())
+        (home.session.as_ref()).is_some_and(|session| {
+            session.options.is_movable() && !session.state.is_ending() && !may_write_to_folder(session)
+        })
     });
     for session in sessions_in(txn, id, |state| !state.is_final()) {
         let state = txn.state();
-        let can_start_elsewhere = never_started(state, &session) && has_room_elsewhere(state, &session);
+        let can_start_elsewhere = never_started(state, &session)
+            && !may_write_to_folder(&session)
+            && has_room_elsewhere(state, &session);
         let should_move = may_move_without_stop(state, &session) || can_start_elsewhere;
         // An exclusive session stays while its host lease lasts: a machine that still renews the lease is not lost.
         if should_move && state.lease_of_copy(&session).is_none() {
@@ -93,27 +100,6 @@ fn restore_elsewhere(txn: &mut Txn<'_>, agent: &AgentId, reason: &str) {
             leave_with_last_save(txn, &session, agent, reason);
         }
     }
-}
-
-/// Returns true if a session has `onHostLost: restore`, and its last save lacks only the most recent changes.
-pub(crate) fn is_restored_automatically(state: &State, session: &Session) -> bool {
-    let options = &session.options;
-    if options.on_host_lost != Some(HostLostPolicy::Restore)
-        || options.is_exclusive()
-        || session.state.is_final()
-    {
-        return false;
-    }
-    let Some(SavedHome { saves, .. }) = restorable_home(state, session) else {
-        return false;
-    };
-    // The writer's jobs were failing, so the last save may be old.
-    if saves.jobs.errors.contains_key(&saves.writer) {
-        return false;
-    }
-    saves
-        .restore_point()
-        .is_some_and(|save| Some(save) == saves.history.latest.as_ref() && state.is_intact(save))
 }
 
 /// Moves a session away from its offline agent, at the request of its owner.
@@ -143,7 +129,10 @@ pub(crate) fn continue_from_save(txn: &mut Txn<'_>, op: &SessionOperation) -> Ap
         writer,
         &format!("continues from its last save, because agent {writer} is offline"),
     );
-    let session = txn.state().require::<Session>(&session.name)?.clone();
+    let mut session = txn.state().require::<Session>(&session.name)?.clone();
+    if session.state.kind() == StateKind::Hibernated {
+        session = lifecycle::wait_for_room(txn, Session::clone(&session), &session.reason);
+    }
     Ok(Outcome::SessionAction {
         session,
         command: None,
@@ -248,7 +237,9 @@ pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str) {
     moves::abandon(txn, id, |_| true);
     revoke_lease(txn, id, &reason);
     for session in sessions_in(txn, id, |state| !state.is_final()) {
-        if may_move_without_stop(txn.state(), &session) {
+        let is_stopped = session.state.sleep() == Some(Sleep::Stopped);
+        let can_sleep_on = is_stopped && Claim::of(txn.state(), &session).can_follow(txn.state());
+        if can_sleep_on || may_move_without_stop(txn.state(), &session) {
             lifecycle::move_away(txn, &session, &reason);
         } else {
             lifecycle::end(txn, Session::clone(&session), EndCause::AgentLost, &reason);
@@ -259,21 +250,6 @@ pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str) {
     // connects again.
     let open = txn.state().queue(id).cloned().collect();
     fail_commands(txn, open, &format!("the agent {why}"));
-}
-
-/// Returns true if the session moves although its agent has not confirmed the end of its program.
-fn may_move_without_stop(state: &State, session: &Session) -> bool {
-    // A session that waits for its files has not started on this agent.
-    if session.state.is_restoring() {
-        return true;
-    }
-    let options = &session.options;
-    if !options.is_movable() || session.state.is_ending() {
-        return false;
-    }
-    // Two copies must not write to one persistent folder. An exclusive session never has two, and a saved home is restored
-    // into another folder.
-    options.is_exclusive() || !options.has_persistent_home() || restorable_home(state, session).is_some()
 }
 
 /// Sets or clears the drain deadline of the live sessions of an agent, and prepares their homes for the drain.
@@ -313,10 +289,16 @@ pub(crate) fn begin_move(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
             moves::aim(txn, &saves, Some(&target));
             Ok(session.into())
         }
-        Some(DrainStep::Move) => {
-            Ok(lifecycle::moving(txn, &session, agent.id.clone(), op.command.clone(), &op.reason).into())
-        }
-        Some(DrainStep::End) | None => Err(cannot_move()),
+        Some(DrainStep::Move) => Ok(lifecycle::moving(
+            txn,
+            &session,
+            agent.id.clone(),
+            op.command.clone(),
+            AfterStop::Start,
+            &op.reason,
+        )
+        .into()),
+        Some(DrainStep::End | DrainStep::StopHibernated) | None => Err(cannot_move()),
     }
 }
 
@@ -328,6 +310,8 @@ pub(crate) enum DrainStep {
     Move,
     /// Ends it, because the deadline has passed and it cannot move.
     End,
+    /// Takes it from the agent. It stays asleep, and its home moves if it is saved.
+    StopHibernated,
 }
 
 /// Returns the action that a drain can take at `now`. If a save or restore fails, the session runs on, also after the
@@ -336,6 +320,14 @@ pub(crate) fn drain_step(state: &State, session: &Session, agent: &Agent, now: u
     if !agent.is_draining() || session.state.is_ending() {
         return None;
     }
+    if session.state.sleep().is_some() {
+        return Some(DrainStep::StopHibernated);
+    }
+    // The session is falling asleep, or is already leaving.
+    if session.state.after_stop() != AfterStop::Start {
+        return None;
+    }
+
     let is_past_deadline = agent.drain_deadline().is_some_and(|at| at.0 <= now);
     let is_movable = session.options.is_movable() || session.state.is_restoring();
     if !is_movable && !is_past_deadline {
@@ -405,7 +397,7 @@ pub(crate) fn leave_unhealthy(txn: &mut Txn<'_>, session: &Session, agent: &Agen
         .is_some_and(|place| place.is_binding);
     if has_files || session.options.is_exclusive() {
         // An earlier start may still use the files. An exclusive session keeps its agent's lease until the stop has completed.
-        lifecycle::moving(txn, session, agent.clone(), id, &reason);
+        lifecycle::moving(txn, session, agent.clone(), id, AfterStop::Start, &reason);
     } else {
         commands::queue(txn, NewCommand::stop(txn, id, agent.clone(), session));
         lifecycle::move_away(txn, session, &reason);
@@ -419,12 +411,6 @@ pub(crate) fn may_replace_home(state: &State, command: &Command) -> Option<Arc<S
     let may_leave = session.options.is_movable() && !session.options.has_persistent_home();
     let can_go_on = may_leave || restorable_home(state, &session).is_some();
     (can_go_on && matches!(command.payload, Payload::UseHome(_))).then_some(session)
-}
-
-/// Returns the home of a session if saves are enabled and at least one exists.
-fn restorable_home(state: &State, session: &Session) -> Option<SavedHome> {
-    let home = state.saved_home(session.home.id()?)?;
-    (home.saves.history.latest.is_some() && home.saves.is_enabled()).then_some(home)
 }
 
 /// Starts a session after its agent has not found its home: from the last save, or else with a new home. The previous one is then

@@ -19,8 +19,8 @@ use crate::limits::{
 };
 use crate::policy::exclusion;
 use crate::record::{
-    Action, Command, Deadline, Exit, Files, History, Note, Payload, PreviousState, Session, SessionState,
-    Timestamp,
+    Action, AfterStop, Command, Deadline, Exit, Files, History, Note, Payload, PreviousState, Reservation,
+    Session, SessionState, Sleep, Timestamp,
 };
 use crate::state::State;
 use crate::store::tables::EventKind;
@@ -39,7 +39,7 @@ pub(super) enum StartCause<'a> {
     Missing,
     /// The agent no longer has the session that it should wake.
     MissingAtWake,
-    /// A wake needs a new start, because the session is exclusive or its agent has lost it. Contains the reason for users.
+    /// A wake needs a new start. Contains the reason for users.
     Woken(&'a str),
 }
 
@@ -75,7 +75,7 @@ pub(super) fn start_generation(
     };
     let waking = SessionState::Waking {
         deadline: deadline(txn, Some(&agent), WAKE_TIMEOUT_MS),
-        needs_restart: true,
+        from: None,
     };
     let again = |verb| format!("started again: agent {agent} no longer {verb} it");
 
@@ -100,7 +100,9 @@ pub(super) fn start_generation(
         StartCause::MissingAtWake => (EventKind::SessionState, waking, again("had")),
         StartCause::Woken(reason) => (EventKind::SessionState, waking, reason.to_owned()),
     };
-    let reason = match saves::started(txn, &session).or(left_behind) {
+    let note = saves::started(txn, &session).or(left_behind);
+    let is_plain_wake = matches!(cause, StartCause::Woken(_)) && note.is_none();
+    let reason = match note {
         Some(note) if reason.is_empty() => format!("started {note}"),
         Some(note) => format!("{reason}, {note}"),
         None => reason,
@@ -121,7 +123,7 @@ pub(super) fn start_generation(
     session.drain_deadline = txn.state().agent(&agent).and_then(|agent| agent.drain_deadline());
     session.url = None;
     set_state(txn, &mut session, state, &reason);
-    session.restarted = !reason.is_empty() && !matches!(cause, StartCause::Woken(_));
+    session.restarted = !reason.is_empty() && !is_plain_wake;
     commands::queue(
         txn,
         NewCommand::for_session(command, agent, &session, Action::StartSession).with(home),
@@ -131,16 +133,26 @@ pub(super) fn start_generation(
 
 /// Lets a session wait for its home. The session already takes capacity on the agent, and keeps the reason for its later start.
 fn restoring(txn: &mut Txn<'_>, mut session: Session, agent: AgentId, cause: StartCause<'_>) -> Arc<Session> {
-    let is_move = matches!(cause, StartCause::Placed) && session.restarted;
+    let saves = txn.state().saves_of_session(&session);
+    let is_move = match cause {
+        StartCause::Placed => session.restarted,
+        StartCause::Woken(_) => saves.as_ref().is_some_and(|saves| saves.writer != agent),
+        StartCause::Created(_)
+        | StartCause::Restarted(_)
+        | StartCause::Missing
+        | StartCause::MissingAtWake => false,
+    };
+    let mut moved = format!("moved to agent {agent} with its home");
+    if saves.is_some_and(|saves| !saves.profile.rules.exclude.is_empty()) {
+        moved.push_str(", except the files of `saveExclude`");
+    }
     let (kind, reason) = match cause {
         StartCause::Created(note) => (EventKind::SessionCreated, note.to_owned()),
+        StartCause::Woken(_) if is_move => (EventKind::SessionState, moved),
         StartCause::Restarted(reason) | StartCause::Woken(reason) => {
             (EventKind::SessionState, reason.to_owned())
         }
-        StartCause::Placed if is_move => (
-            EventKind::SessionUpdated,
-            format!("moved to agent {agent} with its home"),
-        ),
+        StartCause::Placed if is_move => (EventKind::SessionUpdated, moved),
         StartCause::Placed | StartCause::Missing | StartCause::MissingAtWake => {
             (EventKind::SessionUpdated, String::new())
         }
@@ -193,6 +205,11 @@ pub(super) fn exited(
     session.history = (history != History::default()).then(|| Arc::new(history));
 
     match (decision, session.agent.clone()) {
+        // A session that has given its room back starts again only by a wake.
+        (restart::Decision::After(_), _) if session.state.sleep().is_some() => {
+            remove_stopped_program(txn, &session);
+            unassign(txn, session, &format!("{reason}; waking will start it again"));
+        }
         (restart::Decision::After(0), Some(agent)) => {
             let command = commands::derived_id(txn);
             let reason = format!("restarted: {reason}");
@@ -269,12 +286,23 @@ pub(super) fn end(
     session
 }
 
-/// Takes a session from its agent. It then waits for capacity.
+/// Takes a session from its agent. It then waits for capacity, unless it sleeps.
 pub(super) fn unassign(txn: &mut Txn<'_>, mut session: Session, reason: &str) -> Arc<Session> {
     session.agent = None;
     session.drain_deadline = None;
     session.url = None;
     session.metadata = ArcStr::new();
+    let next = session.state.after_stop();
+    if next != AfterStop::Start {
+        // The agent no longer lists the session, so only a record tells a drain that there are files.
+        claim::record_temporary(txn, &mut session);
+        let state = SessionState::Hibernated {
+            sleep: Sleep::Stopped,
+            stop_at: None,
+            is_wanted: next == AfterStop::Wake,
+        };
+        return enter(txn, session, state, reason);
+    }
     set_state(
         txn,
         &mut session,
@@ -285,11 +313,14 @@ pub(super) fn unassign(txn: &mut Txn<'_>, mut session: Session, reason: &str) ->
     txn.put(EventKind::SessionState, session)
 }
 
-/// Takes a session from its agent and starts it on another one. It waits if none has capacity.
+/// Takes a session from its agent and starts it on another one. It waits if none has capacity. A sleeping one stays asleep.
 pub(super) fn move_away(txn: &mut Txn<'_>, session: &Session, reason: &str) {
     let session = unassign(txn, session.clone(), reason);
-    let command = commands::derived_id(txn);
-    place(txn, &session, command, PreviousAgent::MayLeave);
+    // A wake takes its turn in the fair queue.
+    if session.is_queued() {
+        let command = commands::derived_id(txn);
+        place(txn, &session, command, PreviousAgent::MayLeave);
+    }
 }
 
 /// Continues after the program of a `Moving` session has ended. A revert keeps the agent, also if that is cordoned.
@@ -298,7 +329,10 @@ pub(super) fn stopped_for_move(txn: &mut Txn<'_>, session: &Session) {
         .state()
         .saves_of_session(session)
         .is_some_and(|saves| saves.requests.revert_to.is_some());
-    if is_revert && let Some(agent) = session.agent.clone() {
+    if is_revert
+        && session.state.after_stop() == AfterStop::Start
+        && let Some(agent) = session.agent.clone()
+    {
         let command = commands::derived_id(txn);
         let cause = StartCause::Restarted(&session.reason);
         start_generation(txn, session.clone(), agent, command, cause);
@@ -307,7 +341,7 @@ pub(super) fn stopped_for_move(txn: &mut Txn<'_>, session: &Session) {
     }
 }
 
-/// Starts a waiting session. Returns false, and notes the reason, if it must keep waiting.
+/// Starts or wakes a waiting session. Returns false, and notes the reason, if it must keep waiting.
 pub(super) fn place(
     txn: &mut Txn<'_>,
     session: &Session,
@@ -315,6 +349,10 @@ pub(super) fn place(
     previous_agent: PreviousAgent,
 ) -> bool {
     match placement::choose_again(txn.state(), session, previous_agent) {
+        Ok(agent) if session.state.sleep().is_some() => {
+            wake_on(txn, session, agent, command, "");
+            true
+        }
         Ok(agent) => {
             start_generation(txn, session.clone(), agent, command, StartCause::Placed);
             true
@@ -334,11 +372,13 @@ pub(super) fn moving(
     session: &Session,
     agent: AgentId,
     command: CommandId,
+    then: AfterStop,
     reason: &str,
 ) -> Arc<Session> {
     let state = SessionState::Moving {
         deadline: deadline(txn, Some(&agent), STOP_TIMEOUT_MS),
         command: command.clone(),
+        then,
     };
     commands::queue(txn, NewCommand::stop(txn, command, agent, session));
     enter(txn, session.clone(), state, reason)
@@ -351,14 +391,26 @@ pub(super) fn revert(txn: &mut Txn<'_>, session: &Session, reason: &str) {
         SessionState::Pending { .. } | SessionState::Starting { .. } => {
             return exited(txn, session.clone(), None, reason);
         }
-        SessionState::Hibernating { running_since, .. } => {
-            PreviousState::Running { since: running_since }.into()
+        SessionState::Hibernating { running_since, .. } => PreviousState::Running { since: running_since },
+        SessionState::Waking {
+            from: Some(Sleep::Paused),
+            ..
+        } => PreviousState::Hibernated(Sleep::Paused),
+        // The wake may have left a program behind, so the session keeps its room until a stop has ended that.
+        SessionState::Waking {
+            from: Some(Sleep::Stopped) | None,
+            ..
+        } => {
+            if let Some(agent) = session.agent.clone() {
+                let command = commands::derived_id(txn);
+                moving(txn, session, agent, command, AfterStop::Sleep, reason);
+            }
+            return;
         }
-        SessionState::Waking { needs_restart, .. } => SessionState::Hibernated { needs_restart },
         SessionState::Terminating {
             previous: Some(previous),
             ..
-        } => previous.into(),
+        } => previous,
         SessionState::Terminating { previous: None, .. }
         | SessionState::Running { .. }
         | SessionState::Hibernated { .. }
@@ -371,7 +423,18 @@ pub(super) fn revert(txn: &mut Txn<'_>, session: &Session, reason: &str) {
     };
     let mut session = session.clone();
     session.is_deleted = false;
-    enter(txn, session, previous, reason);
+    match previous {
+        PreviousState::Running { since } => enter(
+            txn,
+            session,
+            SessionState::Running {
+                since,
+                is_ready: true,
+            },
+            reason,
+        ),
+        PreviousState::Hibernated(sleep) => hibernated(txn, session, sleep, reason),
+    };
 }
 
 /// Marks the start command of a pending session as sent. The reason stays.
@@ -383,6 +446,9 @@ pub(super) fn starting(txn: &mut Txn<'_>, mut session: Session, deadline: Option
 /// Marks the program of a session as running from now on. It is ready unless it `waits_for` a condition.
 pub(super) fn running(txn: &mut Txn<'_>, mut session: Session, reason: &str, waits_for: Option<&str>) {
     confirm_home(txn, &mut session);
+    if session.state.sleep() == Some(Sleep::Stopped) {
+        saves::started(txn, &session);
+    }
     let since = txn.now();
     let is_ready = waits_for.is_none();
     let state = SessionState::Running { since, is_ready };
@@ -434,35 +500,84 @@ pub(super) fn hibernating(
     enter(txn, session.clone(), state, reason)
 }
 
-/// Marks a session as hibernated.
-pub(super) fn hibernated(txn: &mut Txn<'_>, session: Session, reason: &str) {
-    enter(
-        txn,
-        session,
-        SessionState::Hibernated { needs_restart: false },
-        reason,
-    );
-}
-
-/// Marks a session as hibernated although its agent no longer has it.
-pub(super) fn hibernated_and_missing(txn: &mut Txn<'_>, mut session: Session, agent: &AgentId) {
-    let reason = format!("agent {agent} no longer has it: waking will start it again");
-    session.url = None;
-    enter(
-        txn,
-        session,
-        SessionState::Hibernated { needs_restart: true },
-        &reason,
-    );
-}
-
-/// Lets a hibernated session wait for its wake command.
-pub(super) fn waking(txn: &mut Txn<'_>, session: &Session, reason: &str) -> Arc<Session> {
-    let state = SessionState::Waking {
-        deadline: deadline(txn, session.agent.as_ref(), WAKE_TIMEOUT_MS),
-        needs_restart: false,
+/// Marks a session as hibernated on its agent.
+pub(super) fn hibernated(txn: &mut Txn<'_>, session: Session, sleep: Sleep, reason: &str) -> Arc<Session> {
+    let stop_at = match sleep {
+        Sleep::Paused => session.options.stop_after.map(|ms| txn.now().after(ms)),
+        Sleep::Stopped => None,
     };
+    enter(
+        txn,
+        session,
+        SessionState::Hibernated {
+            sleep,
+            stop_at,
+            is_wanted: false,
+        },
+        reason,
+    )
+}
+
+/// Puts the wake of a hibernated session into the fair queue.
+pub(super) fn wait_for_room(txn: &mut Txn<'_>, session: Session, reason: &str) -> Arc<Session> {
+    let mut state = session.state.clone();
+    if let SessionState::Hibernated { is_wanted, .. } = &mut state {
+        *is_wanted = true;
+    }
+    enter(txn, session, state, reason)
+}
+
+/// Wakes a hibernated session on the agent that placement has chosen.
+pub(super) fn wake_on(
+    txn: &mut Txn<'_>,
+    session: &Session,
+    agent: AgentId,
+    command: CommandId,
+    reason: &str,
+) -> Arc<Session> {
+    // The owner may have lost access while the wake was queued.
+    if let Some(why) = exclusion(txn.state(), session, Some(&agent))
+        && let Some(sleep) = session.state.sleep()
+    {
+        return hibernated(txn, session.clone(), sleep, &why);
+    }
+    if session.state.sleep() == Some(Sleep::Stopped) {
+        if !can_resume_stopped(txn.state(), session, &agent) {
+            remove_stopped_program(txn, session);
+            return start_generation(txn, session.clone(), agent, command, StartCause::Woken(reason));
+        }
+        saves::started(txn, session);
+    }
+    let state = SessionState::Waking {
+        deadline: deadline(txn, Some(&agent), WAKE_TIMEOUT_MS),
+        from: session.state.sleep(),
+    };
+    commands::queue(
+        txn,
+        NewCommand::for_session(command, agent, session, Action::WakeSession),
+    );
     enter(txn, session.clone(), state, reason)
+}
+
+/// Returns true if an agent can run what it has kept of a stopped session.
+pub(super) fn can_resume_stopped(state: &State, session: &Session, agent: &AgentId) -> bool {
+    // Another session may have its GPUs by now.
+    if session.agent.as_ref() != Some(agent) || session.options.gpu > 0 {
+        return false;
+    }
+    let saves = claim::Claim::of(state, session).saves(state);
+    saves.is_none_or(|saves| saves.is_ready_on(agent) && !state.is_waiting_for_stores(saves.id))
+}
+
+/// Lets the agent of a stopped session remove what it has kept, except the home. An offline agent does that when it returns and
+/// reports a session that it should not have.
+pub(super) fn remove_stopped_program(txn: &mut Txn<'_>, session: &Session) {
+    if let Some(agent) = session.agent.clone()
+        && txn.state().agent(&agent).is_some_and(|agent| agent.is_online())
+    {
+        let id = commands::derived_id(txn);
+        commands::queue(txn, NewCommand::stop(txn, id, agent, session));
+    }
 }
 
 /// Queues the stop command of a session that may run, or may have left something on its agent.
@@ -484,7 +599,7 @@ pub(super) fn terminate(
         // would start the session again.
         _ if session.options.is_exclusive() => None,
         SessionState::Running { since, is_ready } => is_ready.then_some(PreviousState::Running { since }),
-        SessionState::Hibernated { needs_restart } => Some(PreviousState::Hibernated { needs_restart }),
+        SessionState::Hibernated { sleep, .. } => Some(PreviousState::Hibernated(sleep)),
         SessionState::Pending { .. }
         | SessionState::Starting { .. }
         | SessionState::Hibernating { .. }
@@ -552,7 +667,36 @@ fn set_state(txn: &Txn<'_>, session: &mut Session, state: SessionState, reason: 
     } else {
         None
     };
+    session.reserved = reservation(session, &state);
     session.state = state;
     session.reason = cut(reason.to_owned()).into();
     session.restarted = false;
+}
+
+/// Returns the room that a session holds in its next state.
+fn reservation(session: &Session, state: &SessionState) -> Reservation {
+    match state {
+        SessionState::Pending { .. }
+        | SessionState::Restoring { .. }
+        | SessionState::Starting { .. }
+        | SessionState::Running { .. }
+        | SessionState::Restarting { .. }
+        | SessionState::Hibernating { .. }
+        | SessionState::Waking { .. } => session.options.reservation(),
+        // The program that is being stopped may be asleep, or from before an update.
+        SessionState::Terminating { .. } | SessionState::Moving { .. } => session.reserved,
+        SessionState::Hibernated {
+            sleep: Sleep::Paused, ..
+        } => Reservation {
+            cpu: 0,
+            ..session.reserved
+        },
+        SessionState::Hibernated {
+            sleep: Sleep::Stopped,
+            ..
+        }
+        | SessionState::Terminated { .. }
+        | SessionState::Failed { .. }
+        | SessionState::Lost { .. } => Reservation::default(),
+    }
 }

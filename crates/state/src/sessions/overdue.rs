@@ -46,9 +46,9 @@ pub(crate) fn overdue(
                 terminate(txn, &session, agent, command.clone(), &session.reason);
             }
         }
-        (SessionState::Moving { .. }, None) => {
+        (SessionState::Moving { then, .. }, None) => {
             if let Some(agent) = session.agent.clone() {
-                moving(txn, &session, agent, command.clone(), &session.reason);
+                moving(txn, &session, agent, command.clone(), *then, &session.reason);
             }
         }
         (SessionState::Pending { .. } | SessionState::Starting { .. }, open) => {

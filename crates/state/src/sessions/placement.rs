@@ -1,31 +1,33 @@
-//! Selects the agent for a new session.
+//! Selects the agent for a start, a wake, an update or a move.
 //!
 //! This happens when the operation is applied, so capacity cannot be assigned twice. A suitable agent is open to the
 //! owner, eligible, online, healthy, matches the constraints (platform, region, labels), can run the template, and has enough
 //! capacity. Of those, the least loaded one is selected that has not missed a heartbeat. A session with files runs only where
-//! they are, unless they are saved and can follow it.
+//! they are, unless they are saved and can follow it. On its own agent, a session needs only the room that it does not hold yet.
 //!
 //! - [`choose`] decides from the session's files which agents are considered.
 //! - [`choose_among`] takes the least loaded of those for which [`obstacle`] finds nothing.
-//! - [`choose_again`] places a waiting session. It applies the rules of exclusive sessions before it calls [`choose`].
+//! - [`choose_again`] and [`choose_for_wake`] apply the rules of exclusive sessions before they call [`choose`].
 //! - [`choose_for_home`] places a saved home that has no session.
 
-use std::fmt;
 use std::sync::Arc;
 
 use regent_types::AgentId;
 
+use self::obstacle::{Obstacle, incompatibility, mismatch, missing_capacity, unsuitability};
 use super::exclusive::PreviousAgent;
+use super::{loss_policy, quota};
 use crate::agents::load::Load;
 use crate::homes::claim::{Claim, Place};
 use crate::homes::saves::SavedHome;
 use crate::limits::{MAX_PLACEMENT_REASONS, MAX_PROMISED, MAX_PROMISED_EACH, cut};
 use crate::policy::{confinement, may_run_on};
 use crate::record::{
-    Agent, Capacity, Files, Isolation, Needs, Placement, SaveProfile, Saves, Scheduling, Session,
-    SessionHome, SessionOptions, TemplateKind, Usage,
+    Agent, Files, Isolation, Needs, SaveProfile, Saves, Session, SessionHome, SessionOptions, Sleep, Usage,
 };
 use crate::state::State;
+
+mod obstacle;
 
 /// Everything that a session needs from its agent.
 pub(super) struct Demand<'a> {
@@ -33,8 +35,10 @@ pub(super) struct Demand<'a> {
     home: &'a Claim,
     /// The session may start with an empty home if the place of its files cannot run it.
     may_leave_files: bool,
-    /// A user creates the session, or restarts it after its end. Room then goes to the queued sessions of other users first.
+    /// A user asks for the room now. It then goes to the queued sessions of other users first.
     is_requested: bool,
+    /// A paused program continues. It needs its own agent, and nothing of that but room.
+    is_resumed: bool,
     /// Number of agents for which a refusal gives the reason.
     max_reasons: usize,
 }
@@ -47,11 +51,12 @@ impl<'a> Demand<'a> {
             home,
             may_leave_files: false,
             is_requested: false,
+            is_resumed: false,
             max_reasons: MAX_PLACEMENT_REASONS,
         }
     }
 
-    /// Returns the demand of a session that a user creates, or restarts after its end.
+    /// Returns the demand of a session that a user creates, updates, or restarts without holding its room.
     pub(super) fn requested(session: &'a Session, home: &'a Claim) -> Self {
         Self {
             is_requested: true,
@@ -67,10 +72,37 @@ impl<'a> Demand<'a> {
             ..Self::new(session, home)
         }
     }
+
+    /// Returns the demand of a session that is queued, or is about to wake.
+    fn waiting(state: &State, session: &'a Session, home: &'a Claim) -> Self {
+        let holder = home.place().and_then(|place| state.agent(place.agent));
+        let has_to_move = match session.state.sleep() {
+            Some(_) => holder.is_none_or(|agent| agent.is_lost || agent.is_draining()),
+            None => session.restarted,
+        };
+        let mut demand = if has_to_move {
+            Self::moving(session, home)
+        } else {
+            Self::new(session, home)
+        };
+        demand.is_resumed = session.state.sleep() == Some(Sleep::Paused);
+        demand
+    }
 }
 
 /// Returns the agent for a session, or the reason for each agent why it is unsuitable (at most [`MAX_PLACEMENT_REASONS`]).
 pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<(AgentId, String)>> {
+    if demand.is_resumed
+        && let Some(own) = demand.session.agent.as_ref().and_then(|id| state.agent(id))
+    {
+        return match obstacle(state, own, demand) {
+            None => Ok(own.id.clone()),
+            Some(why) => Err(vec![(
+                own.id.clone(),
+                format!("has the paused program, but {why}"),
+            )]),
+        };
+    }
     let Some(place) = demand.home.place() else {
         return choose_among(state, demand, &|_| true);
     };
@@ -91,14 +123,16 @@ pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<
 
     // A saved home follows the session if its final save exists, or if the writer is online to make that save.
     if let Some(saves) = saves {
-        let is_final = saves.is_final() || holder.is_none_or(|writer| is_given_up(writer, demand));
+        let is_final = saves.is_final() || holder.is_none_or(|writer| is_given_up(state, writer, demand));
         let can_follow = if is_final {
             saves.history.latest.is_some()
         } else {
             holder.is_some_and(|writer| writer.is_online())
         };
         let is_confined = matches!(demand.home, Claim::Recorded(home) if confinement(state, home).is_some());
-        if can_follow && !is_confined {
+        // A wake would take room elsewhere, and wait there for files that do not come.
+        let is_held_back = demand.session.state.sleep().is_some() && !is_final && is_save_failing(&saves);
+        if can_follow && !is_confined && !is_held_back {
             return choose_target(state, demand, &saves);
         }
         // While a further save can come, the session waits instead of starting with an empty home.
@@ -144,21 +178,31 @@ fn choose_target(
 }
 
 /// Returns true if a session does not wait for the unsaved changes on an offline writer.
-fn is_given_up(writer: &Agent, demand: &Demand<'_>) -> bool {
+fn is_given_up(state: &State, writer: &Agent, demand: &Demand<'_>) -> bool {
     if writer.is_online() {
         return false;
     }
     let session = demand.session;
-    let is_new = demand.is_requested || session.generation == 0;
+    let is_new = session.state.is_final() || session.generation == 0;
     if is_new {
         return writer.is_lost;
+    }
+    // Only `hosts` decides that a session leaves an offline agent.
+    if session.agent.as_ref() == Some(&writer.id) {
+        return false;
     }
     // An exclusive session has left the writer without a confirmed stop. `choose_again` has already decided not to wait.
     if session.options.is_exclusive() && session.host_grant().is_some_and(|grant| !grant.has_ended) {
         return true;
     }
     // Any other session, such as one that a drain has stopped, waits as long as it would have waited on the writer.
-    writer.is_lost && session.options.is_movable()
+    let is_restored =
+        session.sleeps_without_agent() && loss_policy::is_restored_automatically(state, session);
+    writer.is_lost && (session.options.is_movable() || is_restored)
+}
+
+fn is_save_failing(saves: &Saves) -> bool {
+    !saves.is_final() && saves.jobs.errors.contains_key(&saves.writer)
 }
 
 fn can_restore(agent: &Agent, saves: &Saves, is_persistent: bool) -> bool {
@@ -266,13 +310,24 @@ pub(super) fn choose_again(
     session: &Session,
     previous_agent: PreviousAgent,
 ) -> Result<AgentId, String> {
-    choose_for_waiting(state, session, previous_agent, MAX_PLACEMENT_REASONS)
+    let home = Claim::of(state, session);
+    choose_for_waiting(state, &Demand::waiting(state, session, &home), previous_agent)
+}
+
+/// Returns the agent for a wake that a user requests, or the reason why it must wait.
+pub(super) fn choose_for_wake(state: &State, session: &Session) -> Result<AgentId, String> {
+    let home = Claim::of(state, session);
+    let demand = Demand {
+        is_requested: true,
+        ..Demand::waiting(state, session, &home)
+    };
+    choose_for_waiting(state, &demand, PreviousAgent::Await)
 }
 
 impl State {
-    /// Returns the reason why a session without an agent waits now. The one in its record is from the last attempt.
+    /// Returns the reason why a session waits for room now. The one in its record is from the last attempt.
     pub fn waiting_reason(&self, session: &Session) -> Option<String> {
-        if !session.is_queued() {
+        if !session.waits_for_room() {
             return None;
         }
         choose_again(self, session, PreviousAgent::Await).err()
@@ -308,8 +363,6 @@ struct PlacementKey {
     /// Compared by address, because sessions with equal options share them.
     options: *const SessionOptions,
     needs: Needs,
-    cpu: u64,
-    memory: u64,
 }
 
 impl PlacementKey {
@@ -321,46 +374,43 @@ impl PlacementKey {
         Some(Self {
             options: Arc::as_ptr(&session.options),
             needs: session.manifest.needs,
-            cpu: session.cpu,
-            memory: session.memory,
         })
     }
 }
 
 /// Returns the agent that a waiting session would get now, without the cost of listing why each agent refuses it.
 fn choose_without_reasons(state: &State, session: &Session) -> Option<AgentId> {
-    choose_for_waiting(state, session, PreviousAgent::Await, 0).ok()
+    let home = Claim::of(state, session);
+    let demand = Demand {
+        max_reasons: 0,
+        ..Demand::waiting(state, session, &home)
+    };
+    choose_for_waiting(state, &demand, PreviousAgent::Await).ok()
 }
 
 fn choose_for_waiting(
     state: &State,
-    session: &Session,
+    demand: &Demand<'_>,
     previous_agent: PreviousAgent,
-    max_reasons: usize,
 ) -> Result<AgentId, String> {
+    let Demand { session, home, .. } = demand;
+    // A queued wake holds no part of the quota, so the owner may have used that up in the meantime.
+    if session.state.sleep().is_some() && quota::check_growth(state, session).is_err() {
+        return Err(format!("waiting for room in the quota of {}", session.user));
+    }
     if let Some(lease) = state.lease_of_copy(session) {
         return Err(format!(
             "waiting for the expiry of lease {}, because the previous copy may still run",
             lease.name
         ));
     }
-    let home = Claim::of(state, session);
-    let demand = if session.restarted {
-        Demand::moving(session, &home)
-    } else {
-        Demand::new(session, &home)
-    };
-    let demand = Demand {
-        max_reasons,
-        ..demand
-    };
 
     // An exclusive session returns to its previous agent if possible.
     if let Some(previous) = session.host_grant().and_then(|grant| state.agent(&grant.agent)) {
         let has_files = home.saves(state).is_none_or(|saves| {
             saves.writer == previous.id && !saves.transfer.failed_targets.contains(&previous.id)
         });
-        if has_files && obstacle(state, previous, &demand).is_none() {
+        if has_files && obstacle(state, previous, demand).is_none() {
             return Ok(previous.id.clone());
         }
         let is_revoked = state
@@ -374,13 +424,30 @@ fn choose_for_waiting(
             ));
         }
     }
-    choose(state, &demand).map_err(|reasons| no_capacity_reason(&reasons))
+    choose(state, demand).map_err(|reasons| no_capacity_reason(&reasons))
 }
 
 /// Returns true if the agent could run a session that waits for capacity.
 pub(super) fn fits(state: &State, session: &Session, agent: &AgentId) -> bool {
     let home = Claim::of(state, session);
-    (state.agent(agent)).is_some_and(|agent| obstacle(state, agent, &Demand::new(session, &home)).is_none())
+    (state.agent(agent))
+        .is_some_and(|agent| obstacle(state, agent, &Demand::waiting(state, session, &home)).is_none())
+}
+
+/// Returns true if the agent has the capacity for a session, whatever else it lacks.
+pub(super) fn has_room(state: &State, session: &Session, agent: &AgentId) -> bool {
+    state
+        .agent(agent)
+        .is_some_and(|agent| missing_capacity(agent, needed_on(agent, session)).is_none())
+}
+
+/// Returns the room that an agent has to add for a session.
+fn needed_on(agent: &Agent, session: &Session) -> Usage {
+    if session.agent.as_ref() == Some(&agent.id) {
+        session.missing_room()
+    } else {
+        session.options.reservation().into()
+    }
 }
 
 /// Returns the most fundamental reason why the agent cannot run the session.
@@ -394,13 +461,54 @@ fn obstacle<'a>(state: &State, agent: &'a Agent, demand: &Demand<'a>) -> Option<
     {
         return Some(Obstacle::Reserved);
     }
-    unsuitability(state, agent, &session.options.placement)
+    if demand.is_resumed {
+        return missing_room(state, agent, demand);
+    }
+    let placement = &session.options.placement;
+    let unsuitable = match unsuitability(state, agent, placement) {
+        Some(Obstacle::Cordoned | Obstacle::Draining) if may_stay(state, agent, demand) => {
+            mismatch(agent, placement)
+        }
+        other => other,
+    };
+    unsuitable
         .or_else(|| missing_disk(agent, demand))
         .or_else(|| incompatibility(agent, session.manifest.needs))
         .or_else(|| missing_watchdog(state, agent, &session.options))
         .or_else(|| missing_storage(state, agent, demand))
         .or_else(|| foreign_volume(state, agent, demand))
-        .or_else(|| missing_capacity(agent, 1, session.cpu, session.memory))
+        .or_else(|| missing_room(state, agent, demand))
+}
+
+/// Returns true if a wake or an update may use an agent that takes no new sessions, because the session is not new there. In a
+/// drain, that holds only for files that cannot leave, until the deadline; and while their save fails, so that the
+/// owner can remove the cause.
+fn may_stay(
+    state: &State,
+    agent: &Agent,
+    Demand {
+        session,
+        home,
+        is_requested,
+        ..
+    }: &Demand<'_>,
+) -> bool {
+    let is_update = *is_requested && session.generation > 0 && !session.state.is_final();
+    let has_files = home.place().is_some_and(|place| *place.agent == agent.id);
+    if !has_files || !(is_update || session.state.sleep().is_some()) {
+        return false;
+    }
+    if !agent.is_draining() || home.saves(state).is_some_and(|saves| is_save_failing(&saves)) {
+        return true;
+    }
+    !home.can_follow(state)
+        && !session.options.is_movable()
+        && agent.drain_deadline().is_none_or(|at| state.now() < at.0)
+}
+
+fn missing_room(state: &State, agent: &Agent, demand: &Demand<'_>) -> Option<Obstacle<'static>> {
+    let session = demand.session;
+    missing_capacity(agent, needed_on(agent, session))
         .or_else(|| (demand.is_requested && is_promised(state, agent, session)).then_some(Obstacle::Promised))
 }
 
@@ -411,9 +519,8 @@ fn is_promised(state: &State, agent: &Agent, session: &Session) -> bool {
         .filter(|(user, _)| *user != session.user_id);
     let oldest = others.flat_map(|(_, queue)| queue.take(MAX_PROMISED_EACH));
     oldest.take(MAX_PROMISED).any(|waiting| {
-        let cpu = session.cpu.saturating_add(waiting.cpu);
-        let memory = session.memory.saturating_add(waiting.memory);
-        let has_room_for_both = missing_capacity(agent, 2, cpu, memory).is_none();
+        let both = needed_on(agent, session).plus(needed_on(agent, waiting));
+        let has_room_for_both = missing_capacity(agent, both).is_none();
         !has_room_for_both
             && fits(state, waiting, &agent.id)
             && choose_without_reasons(state, waiting).is_some_and(|chosen| chosen == agent.id)
@@ -487,212 +594,4 @@ pub(crate) fn describe(reasons: &[(AgentId, String)]) -> String {
         .map(|(agent, why)| format!("{agent}: {why}"))
         .collect::<Vec<_>>()
         .join("; ")
-}
-
-/// Why an agent cannot run a session.
-#[derive(Debug)]
-enum Obstacle<'a> {
-    Reserved,
-    /// Contains the reason, which may be empty.
-    Offline(&'a str),
-    NoLeader,
-    Unhealthy,
-    LowOnDisk,
-    Cordoned,
-    Draining,
-    Platform {
-        has: &'a str,
-        wanted: &'a str,
-    },
-    Region {
-        has: &'a str,
-        wanted: &'a str,
-    },
-    Label {
-        key: &'a str,
-        has: Option<&'a str>,
-        wanted: &'a str,
-    },
-    NeedsImage,
-    NeedsCommand,
-    NeedsKubernetes,
-    /// Contains the setting of the template.
-    CannotEnforce(&'static str),
-    NoWatchdog,
-    HostLeaseRevoked,
-    HomeStorage,
-    NameHasVolume,
-    Promised,
-    Sessions {
-        max: u32,
-    },
-    Cpu {
-        wanted: u64,
-        free: u64,
-        max: u64,
-    },
-    Memory {
-        wanted: u64,
-        free: u64,
-        max: u64,
-    },
-}
-
-impl fmt::Display for Obstacle<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Reserved => f.write_str("reserved for other users"),
-            Self::Offline("") => f.write_str("offline"),
-            Self::Offline(reason) => write!(f, "offline ({reason})"),
-            Self::NoLeader => f.write_str("none of its replicas is leading"),
-            Self::Unhealthy => f.write_str("unhealthy; operators see the cause in `regent cluster status`"),
-            Self::LowOnDisk => f.write_str("its disk is almost full"),
-            Self::Promised => f.write_str("its free room goes to a queued session"),
-            Self::Cordoned => f.write_str("cordoned"),
-            Self::Draining => f.write_str("draining"),
-            Self::Platform { has, wanted } => write!(f, "platform is {has:?}, not {wanted:?}"),
-            Self::Region { has, wanted } => write!(f, "region is {has:?}, not {wanted:?}"),
-            Self::Label {
-                key,
-                has: Some(has),
-                wanted,
-            } => write!(f, "label {key} is {has:?}, not {wanted:?}"),
-            Self::Label {
-                key,
-                has: None,
-                wanted,
-            } => write!(f, "has no label {key}={wanted}"),
-            Self::NeedsImage => f.write_str("it runs container images, but the template has none"),
-            Self::NeedsCommand => f.write_str("it runs commands, but the template has only an image"),
-            Self::CannotEnforce(setting) => {
-                write!(f, "its isolation cannot enforce `{setting}` of the template")
-            }
-            Self::NoWatchdog => {
-                f.write_str("`exclusive` needs --isolation sandbox, or a Docker engine on the agent's machine")
-            }
-            Self::NeedsKubernetes => f.write_str("`podTemplate` and `storageClass` need an agent for Kubernetes"),
-            Self::HostLeaseRevoked => f.write_str("its host lease was revoked and has not expired yet"),
-            Self::NameHasVolume => f.write_str("it keeps another home under this session name; choose another name"),
-            Self::HomeStorage => {
-                f.write_str("`persistentHome` with `onHostLost: replace` or `exclusive` needs saves (--home-store of the nodes) or an agent with --home-storage")
-            }
-            Self::Sessions { max } => write!(f, "it has its maximum of {max} sessions"),
-            Self::Cpu { wanted, free, max } => {
-                write!(f, "{wanted}m CPU requested, but only {free}m of {max}m are free")
-            }
-            Self::Memory { wanted, free, max } => {
-                let [free, max] = [free, max].map(|bytes| regent_types::Memory(bytes >> 20 << 20));
-                let wanted = regent_types::Memory::rounded(*wanted);
-                write!(
-                    f,
-                    "{wanted} memory requested, but only {free} of {max} are free"
-                )
-            }
-        }
-    }
-}
-
-/// Returns true if the agent has a leader or will soon have one. Otherwise no connection would carry the start command.
-fn has_leader(state: &State, agent: &Agent) -> bool {
-    agent.leading().is_some() || (agent.is_online() && state.has_successor(&agent.id))
-}
-
-/// Returns why the agent is unsuitable, apart from its capacity. The most fundamental reason comes first.
-fn unsuitability<'a>(state: &State, agent: &'a Agent, wanted: &'a Placement) -> Option<Obstacle<'a>> {
-    if agent.is_shutting_down {
-        return Some(Obstacle::Offline("its machine was shut down"));
-    }
-    if agent.connections.is_empty() {
-        return Some(Obstacle::Offline(&agent.offline_reason));
-    }
-    if !has_leader(state, agent) {
-        return Some(Obstacle::NoLeader);
-    }
-    match agent.scheduling {
-        Scheduling::Cordoned => return Some(Obstacle::Cordoned),
-        Scheduling::Draining { .. } => return Some(Obstacle::Draining),
-        Scheduling::Eligible => {}
-    }
-    mismatch(agent, wanted).or(agent.is_broken().then_some(Obstacle::Unhealthy))
-}
-
-/// Returns why the agent cannot run the template.
-fn incompatibility(agent: &Agent, needs: Needs) -> Option<Obstacle<'static>> {
-    let isolation = agent.capabilities.isolation;
-    if needs.no_network && matches!(isolation, None | Some(Isolation::None)) {
-        return Some(Obstacle::CannotEnforce("network: none"));
-    }
-    if needs.public_network && matches!(isolation, None | Some(Isolation::None)) {
-        return Some(Obstacle::CannotEnforce("network: public"));
-    }
-    if needs.container_runtime && isolation != Some(Isolation::Container) {
-        return Some(Obstacle::CannotEnforce("security.runtime"));
-    }
-    if needs.pod && !agent.runs_pods() {
-        return Some(Obstacle::NeedsKubernetes);
-    }
-    let can_start = |kind: &TemplateKind| match kind {
-        TemplateKind::Command => needs.has_command,
-        TemplateKind::Image | TemplateKind::Pod => needs.has_image,
-        TemplateKind::Regent => needs.is_regent,
-    };
-    if agent.capabilities.runs.as_ref()?.iter().any(can_start) {
-        None
-    } else if needs.has_command {
-        Some(Obstacle::NeedsImage)
-    } else {
-        needs.has_image.then_some(Obstacle::NeedsCommand)
-    }
-}
-
-fn mismatch<'a>(agent: &'a Agent, wanted: &'a Placement) -> Option<Obstacle<'a>> {
-    let differs = |has: &str, wanted: &'a Option<String>| wanted.as_deref().filter(|wanted| *wanted != has);
-    if let Some(wanted) = differs(&agent.platform, &wanted.platform) {
-        let has = &agent.platform;
-        return Some(Obstacle::Platform { has, wanted });
-    }
-    if let Some(wanted) = differs(&agent.region, &wanted.region) {
-        let has = &agent.region;
-        return Some(Obstacle::Region { has, wanted });
-    }
-    let mut labels = wanted.labels.iter();
-    let (key, wanted) = labels.find(|(key, value)| agent.labels.get(*key) != Some(value))?;
-    let has = agent.labels.get(key).map(String::as_str);
-    Some(Obstacle::Label { key, has, wanted })
-}
-
-/// Returns which resource the agent lacks for `count` more sessions with these sums.
-fn missing_capacity(agent: &Agent, count: u32, cpu: u64, memory: u64) -> Option<Obstacle<'static>> {
-    let Capacity {
-        max_sessions,
-        cpu: max_cpu,
-        memory: max_memory,
-        ..
-    } = agent.capacity;
-    let Usage {
-        sessions,
-        cpu: used_cpu,
-        memory: used_memory,
-        ..
-    } = agent.allocated;
-    if let Some(max) = max_sessions.filter(|max| sessions.saturating_add(count) > *max) {
-        return Some(Obstacle::Sessions { max });
-    }
-    if let Some(max) = max_cpu.filter(|max| used_cpu.saturating_add(cpu) > *max) {
-        let free = max.saturating_sub(used_cpu);
-        return Some(Obstacle::Cpu {
-            wanted: cpu,
-            free,
-            max,
-        });
-    }
-    if let Some(max) = max_memory.filter(|max| used_memory.saturating_add(memory) > *max) {
-        let free = max.saturating_sub(used_memory);
-        return Some(Obstacle::Memory {
-            wanted: memory,
-            free,
-            max,
-        });
-    }
-    None
 }

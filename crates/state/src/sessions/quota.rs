@@ -1,8 +1,8 @@
 //! Quotas of users.
 //!
-//! They are checked when a session is created, in the same step that changes the usage. A session that is being stopped
-//! counts until its agent has stopped it. If the agent stays offline, the session stops counting after a while, because
-//! its user cannot do anything about it.
+//! They are checked when a session is created, woken or updated, in the same step that changes the usage.
+//! A session that is being stopped counts until its agent has stopped it. If the agent stays offline, the session stops
+//! counting after a while, because its user cannot do anything about it.
 //!
 //! Files outlive sessions, so disk space is not part of [`Usage`]. It is added up when a user with such a quota starts a session.
 
@@ -12,15 +12,42 @@ use crate::homes::claim::Claim;
 use crate::limits::{DEFAULT_DISK, MAX_LIVE_EACH, MIN_DISK, OFFLINE_QUOTA_TIMEOUT_MS};
 use crate::outcome::Rejection;
 use crate::policy::has_limits;
-use crate::record::{Home, HomeState, Session, SessionState, Usage, User};
+use crate::record::{Home, HomeState, Session, SessionOptions, SessionState, Usage, User};
 use crate::state::State;
+use crate::usage::exceeded;
 
 /// Maximum number of sessions that a rejection lists.
 const MAX_LISTED: usize = 10;
 
-/// Rejects a new session that exceeds the user's quota.
-pub(crate) fn check(state: &State, user: &User, cpu: u64, memory: u64) -> Result<(), Rejection> {
-    if check_usage(state, user, user.used, cpu, memory).is_ok() {
+/// Rejects a session that is new, or has ended, if it exceeds the user's quota.
+pub(super) fn check_new(state: &State, user: &User, options: &SessionOptions) -> Result<(), Rejection> {
+    check(state, user, options.reservation().into())?;
+    // Stopped sessions are outside of the quota, but their records need a limit.
+    let stopped = user.used.stopped;
+    if has_limits(user.role) && stopped >= MAX_LIVE_EACH {
+        return Err(Rejection::QuotaExceeded(format!(
+            "{} has {stopped} stopped sessions; delete some",
+            user.name
+        )));
+    }
+    Ok(())
+}
+
+/// Rejects a session that needs more room than it holds, if that exceeds its owner's quota.
+pub(super) fn check_growth(state: &State, session: &Session) -> Result<(), Rejection> {
+    match state.owner_of(session) {
+        Some(owner) if session.state.is_final() => check_new(state, owner, &session.options),
+        Some(owner) => check(state, owner, session.missing_room()),
+        None => Err(Rejection::WrongState(format!(
+            "session {} is {}: its user was deleted",
+            session.name,
+            session.state.as_str()
+        ))),
+    }
+}
+
+fn check(state: &State, user: &User, more: Usage) -> Result<(), Rejection> {
+    if check_usage(state, user, user.used, more).is_ok() {
         return Ok(());
     }
 
@@ -28,12 +55,12 @@ pub(crate) fn check(state: &State, user: &User, cpu: u64, memory: u64) -> Result
     let mut used = Usage::default();
     let mut names = Vec::new();
     for session in state.sessions_of_user(&user.name) {
-        if !session.state.is_final() && !is_abandoned(state, session) {
+        if session.taken().sessions > 0 && !is_abandoned(state, session) {
             used = used.plus(session.taken());
             names.push(session.name.as_str());
         }
     }
-    check_usage(state, user, used, cpu, memory).map_err(|detail| {
+    check_usage(state, user, used, more).map_err(|detail| {
         let more = match names.len().saturating_sub(MAX_LISTED) {
             0 => String::new(),
             more => format!(" and {more} more"),
@@ -90,7 +117,10 @@ pub(crate) fn check_disk(
     };
     let held = match home {
         Claim::New => 0,
-        Claim::Recorded(home) if !home.is_temporary() => disk_of_home(state, home),
+        Claim::Recorded(home) if !home.is_temporary() => {
+            let before_update = state.session_in(home).map_or(0, |own| disk_of_session(own));
+            disk_of_home(state, home).saturating_add(before_update)
+        }
         Claim::Temporary(..) | Claim::Recorded(_) => state
             .session(&session.name)
             .map_or(0, |ended| disk_of_session(ended)),
@@ -122,29 +152,42 @@ fn is_abandoned(state: &State, session: &Session) -> bool {
         })
 }
 
-fn check_usage(state: &State, user: &User, used: Usage, cpu: u64, memory: u64) -> Result<(), String> {
+fn check_usage(state: &State, user: &User, used: Usage, more: Usage) -> Result<(), String> {
+    let Usage {
+        sessions,
+        cpu,
+        memory,
+        gpu,
+        ..
+    } = more;
     let name = &user.name;
     let quota = state.quota_of(user);
-    if quota.sessions.is_none() && has_limits(user.role) && used.sessions >= MAX_LIVE_EACH {
+    if quota.sessions.is_none()
+        && has_limits(user.role)
+        && exceeded(Some(MAX_LIVE_EACH), used.sessions, sessions).is_some()
+    {
         return Err(format!(
             "{name} has {} sessions, which is the maximum for users without a quota for sessions; \
              delete some, or let an admin set the quota",
             used.sessions
         ));
     }
-    if let Some(max) = quota.sessions.filter(|max| used.sessions >= *max) {
+    if let Some(max) = exceeded(quota.sessions, used.sessions, sessions) {
         return Err(format!("{name} has {} of {max} sessions", used.sessions));
     }
-    if let Some(max) = quota.cpu.filter(|max| used.cpu.saturating_add(cpu) > *max) {
+    if let Some(max) = exceeded(quota.cpu, used.cpu, cpu) {
         return Err(format!(
             "{name} uses {}m of {max}m CPU; the session needs {cpu}m",
             used.cpu
         ));
     }
-    if let Some(max) = quota
-        .memory
-        .filter(|max| used.memory.saturating_add(memory) > *max)
-    {
+    if let Some(max) = exceeded(quota.gpu, used.gpu, gpu) {
+        return Err(format!(
+            "{name} uses {} of {max} GPUs; the session needs {gpu}",
+            used.gpu
+        ));
+    }
+    if let Some(max) = exceeded(quota.memory, used.memory, memory) {
         return Err(format!(
             "{name} uses {} of {} memory; the session needs {}",
             Memory::rounded(used.memory),

@@ -12,15 +12,13 @@ use serde::{Deserialize, Serialize};
 
 use regent_types::session::SessionState as StateKind;
 use regent_types::{
-    AgentId, CommandId, FencingToken, HomeName, Revision, SessionId, SessionName, StartId, TemplateName,
-    UserId, UserName,
+    AgentId, CommandId, FencingToken, Revision, SessionId, SessionName, StartId, TemplateName, UserId,
+    UserName,
 };
 
 use super::tags::Tags;
 use crate::limits::{MAX_JSON, cut};
-use crate::record::{
-    Action, Audience, HostLostPolicy, Labels, Manifest, RestartPolicy, SessionHome, UsageFields,
-};
+use crate::record::{Action, Manifest, Reservation, SessionHome, SessionOptions, Sleep};
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
@@ -49,7 +47,7 @@ pub struct Session {
     pub note: Option<Box<Note>>,
     /// True if `reason` says why the session was started again or moved. Users still see that reason when it runs.
     pub restarted: bool,
-    /// Agent on which it is placed, also after its end. `None` while it waits for capacity.
+    /// Agent on which it is placed, also after its end. `None` while it waits for capacity, or sleeps without an agent.
     pub agent: Option<AgentId>,
     /// Number of its starts.
     pub generation: u32,
@@ -57,13 +55,11 @@ pub struct Session {
     pub started: Revision,
     /// Its home. Only `homes` changes it.
     pub home: SessionHome,
-    /// Reserved CPU in thousandths of a core.
-    pub cpu: u64,
-    /// Reserved memory in bytes.
-    pub memory: u64,
+    /// Room that it holds now, on its agent and in its owner's quota. `lifecycle` sets it together with the state.
+    pub reserved: Reservation,
     /// User-defined tags.
     pub tags: Tags,
-    /// Settings that its creator chose. Sessions with equal options share them in memory.
+    /// Its settings. Sessions with equal options share them in memory.
     pub options: Arc<SessionOptions>,
     /// Address reported by the agent. `None` once the session has ended.
     pub url: Option<ArcStr>,
@@ -117,13 +113,13 @@ impl Session {
         if self.state.is_final() {
             Usage::default()
         } else {
-            Usage {
-                sessions: 1,
-                cpu: self.cpu,
-                memory: self.memory,
-                optional: UsageFields::default(),
-            }
+            self.reserved.into()
         }
+    }
+
+    /// Returns the room that the session needs to be awake, beyond what it holds.
+    pub(crate) fn missing_room(&self) -> Usage {
+        Usage::from(self.options.reservation()).minus(self.taken())
     }
 
     /// Returns the approximate size of the parts that its owner can enlarge: manifest, tags, placement and lists of names.
@@ -131,10 +127,11 @@ impl Session {
     pub fn bytes(&self) -> u64 {
         let placement = &self.options.placement;
         let options = &self.options;
-        let labels = placement.labels.iter().flat_map(|(key, value)| [key, value]);
+        let labels = placement.labels.iter().chain(&options.chosen.placement.labels);
+        let labels = labels.flat_map(|(key, value)| [key, value]);
         let guests = options.shared_with.iter();
         let texts = (labels.chain(&placement.platform).chain(&placement.region))
-            .chain(&options.own_env)
+            .chain(&options.chosen.program.env)
             .chain(guests.clone().flat_map(|guests| &guests.groups))
             .map(String::as_str)
             .chain(guests.flat_map(|guests| guests.users.keys().map(UserName::as_str)));
@@ -163,6 +160,16 @@ impl Session {
     /// Returns true if the session waits for an agent with capacity.
     pub(crate) fn is_queued(&self) -> bool {
         self.agent.is_none() && matches!(self.state, SessionState::Pending { .. })
+    }
+
+    /// Returns true if the session is in the fair queue, for a start or for a wake.
+    pub(crate) fn waits_for_room(&self) -> bool {
+        self.is_queued() || matches!(self.state, SessionState::Hibernated { is_wanted: true, .. })
+    }
+
+    /// Returns true if the session is hibernated, and no agent has anything of it but its home.
+    pub(crate) fn sleeps_without_agent(&self) -> bool {
+        self.agent.is_none() && self.state.sleep().is_some()
     }
 
     /// Returns the session with the URL and metadata that its agent reported. Ignores metadata that is too large.
@@ -284,65 +291,6 @@ pub enum Exit {
     OutOfDisk,
 }
 
-/// Settings of a session that its creator chooses. They must not contain times, because sessions share them.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
-pub struct SessionOptions {
-    /// Use the persistent home with the name of the template. Creation resolves it into `home`.
-    pub persistent_home: Option<bool>,
-    /// Hibernate after this many milliseconds without activity.
-    pub idle_timeout: Option<u64>,
-    /// End this many milliseconds after creation.
-    pub max_duration: Option<u64>,
-    /// Constraints on the agent.
-    pub placement: Placement,
-    /// Exits after which the program starts again [default: none].
-    pub restart: Option<RestartPolicy>,
-    /// Number of restarts in a row after which a failure ends the session.
-    pub max_restarts: Option<u32>,
-    /// Behavior if its machine is lost [default: wait].
-    pub on_host_lost: Option<HostLostPolicy>,
-    /// Name of its persistent home.
-    pub home: Option<HomeName>,
-    /// See [`SessionOptions::is_exclusive`]. `None` takes the value of the template.
-    pub exclusive: Option<bool>,
-    /// Users and groups that may open its pages.
-    pub shared_with: Option<Audience>,
-    /// Names of the variables that its creator set. The others belong to the template and may be secret.
-    pub own_env: Vec<String>,
-    /// See [`TemplateSettings`](crate::record::TemplateSettings). Copied, because the session keeps the template's secrets.
-    pub forbids_exec: bool,
-    /// True if its template was for certain users only. The session then stays closed if the template is deleted.
-    pub is_restricted: bool,
-    /// Id of its template's lock. The session uses only homes with the same one.
-    pub lock_id: Option<Revision>,
-    /// Limit of disk space in bytes.
-    pub disk: Option<u64>,
-    /// Optional fields.
-    pub optional: OptionFields,
-}
-
-impl SessionOptions {
-    /// Returns true if the home directory outlives the session.
-    pub fn has_persistent_home(&self) -> bool {
-        self.home.is_some()
-    }
-
-    /// Returns true if the session moves to another agent when its own is lost or drained.
-    pub fn is_movable(&self) -> bool {
-        self.on_host_lost == Some(HostLostPolicy::Replace) || self.is_exclusive()
-    }
-
-    /// Returns true if at most one copy of the session may run.
-    pub fn is_exclusive(&self) -> bool {
-        self.exclusive == Some(true)
-    }
-}
-
-optional_fields! {
-    /// Optional fields of [`SessionOptions`].
-    OptionFields {}
-}
-
 /// A rule of sessions that becomes due with time. `crate::timers` returns the operation for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SessionTimer {
@@ -353,10 +301,18 @@ pub(crate) enum SessionTimer {
     Idle,
     /// The backoff before a restart ends.
     Restart,
+    /// A pause becomes a stop.
+    Stop,
 }
 
 impl SessionTimer {
-    pub(crate) const ALL: &[Self] = &[Self::Overdue, Self::MaxDuration, Self::Idle, Self::Restart];
+    pub(crate) const ALL: &[Self] = &[
+        Self::Overdue,
+        Self::MaxDuration,
+        Self::Idle,
+        Self::Restart,
+        Self::Stop,
+    ];
 
     /// Returns the cluster time at which the rule is due, or `None` if it does not apply to the session.
     pub(crate) fn due_at(self, session: &Session) -> Option<u64> {
@@ -385,26 +341,19 @@ impl SessionTimer {
                 };
                 Some(at.0)
             }
+            Self::Stop => {
+                let SessionState::Hibernated {
+                    stop_at,
+                    is_wanted: false,
+                    ..
+                } = session.state
+                else {
+                    return None;
+                };
+                Some(stop_at?.0)
+            }
         }
     }
-}
-
-/// Constraints on the agent of a session.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
-pub struct Placement {
-    /// Required platform.
-    pub platform: Option<String>,
-    /// Required region.
-    pub region: Option<String>,
-    /// Required labels.
-    pub labels: Labels,
-    /// Optional fields.
-    pub optional: PlacementFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`Placement`].
-    PlacementFields {}
 }
 
 /// State of a session.
@@ -437,17 +386,21 @@ pub enum SessionState {
         /// Restored if hibernation fails.
         running_since: Timestamp,
     },
-    /// Hibernated: it keeps its resources and its home.
+    /// Hibernated. `sleep.rs` describes what it keeps.
     Hibernated {
-        /// True if the agent no longer has the session, so that waking it must start it again.
-        needs_restart: bool,
+        /// Condition of its program.
+        sleep: Sleep,
+        /// Time at which a pause becomes a stop.
+        stop_at: Option<Deadline>,
+        /// True while a wake waits for room. Users then see it as `waking`.
+        is_wanted: bool,
     },
     /// Waiting for its agent to wake it, or to start it again.
     Waking {
         /// Time at which the state is overdue.
         deadline: Option<Deadline>,
-        /// Restored if waking fails.
-        needs_restart: bool,
+        /// Condition before the wake. `None` for a new start.
+        from: Option<Sleep>,
     },
     /// Waiting for its agent to stop it.
     Terminating {
@@ -483,18 +436,31 @@ pub enum SessionState {
         /// Time of the next start.
         at: Deadline,
     },
-    /// Waiting for its agent to end its program, so that it can start on another agent.
+    /// Waiting for its agent to end its program, so that it can leave that agent.
     Moving {
         /// Time at which the state is overdue.
         deadline: Option<Deadline>,
         /// The stop command.
         command: CommandId,
+        /// Next step.
+        then: AfterStop,
     },
     /// Waiting for its home to arrive on its agent. It has no deadline, because agents end a job that makes no progress.
     Restoring {
         /// True if it has left another agent, to which it returns if its home cannot follow.
         is_move: bool,
     },
+}
+
+/// Step of a session after its agent has ended its program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AfterStop {
+    /// It keeps its part of the quota, and is placed again.
+    Start,
+    /// It sleeps without an agent.
+    Sleep,
+    /// Like `Sleep`, followed by a wake.
+    Wake,
 }
 
 impl Correct for SessionState {
@@ -512,9 +478,9 @@ impl Correct for SessionState {
             | Self::Failed { at }
             | Self::Lost { at, .. } => at.correct(correction),
             Self::Restarting { at } => at.correct(correction),
+            Self::Hibernated { stop_at, .. } => stop_at.correct(correction),
             Self::Pending { .. }
             | Self::Starting { .. }
-            | Self::Hibernated { .. }
             | Self::Restoring { .. }
             | Self::Waking { .. }
             | Self::Moving { .. }
@@ -535,22 +501,7 @@ pub enum PreviousState {
         since: Timestamp,
     },
     /// See [`SessionState::Hibernated`].
-    Hibernated {
-        /// True if waking must start the session again.
-        needs_restart: bool,
-    },
-}
-
-impl From<PreviousState> for SessionState {
-    fn from(previous: PreviousState) -> Self {
-        match previous {
-            PreviousState::Running { since } => Self::Running {
-                since,
-                is_ready: true,
-            },
-            PreviousState::Hibernated { needs_restart } => Self::Hibernated { needs_restart },
-        }
-    }
+    Hibernated(Sleep),
 }
 
 impl SessionState {
@@ -560,9 +511,13 @@ impl SessionState {
             Self::Pending { .. } | Self::Restoring { .. } => StateKind::Pending,
             Self::Starting { .. } | Self::Running { is_ready: false, .. } => StateKind::Starting,
             Self::Running { is_ready: true, .. } => StateKind::Running,
-            Self::Hibernating { .. } => StateKind::Hibernating,
-            Self::Hibernated { .. } => StateKind::Hibernated,
-            Self::Waking { .. } => StateKind::Waking,
+            Self::Hibernating { .. }
+            | Self::Moving {
+                then: AfterStop::Sleep,
+                ..
+            } => StateKind::Hibernating,
+            Self::Hibernated { is_wanted: false, .. } => StateKind::Hibernated,
+            Self::Waking { .. } | Self::Hibernated { is_wanted: true, .. } => StateKind::Waking,
             Self::Restarting { .. } | Self::Moving { .. } => StateKind::Restarting,
             Self::Terminating { .. } => StateKind::Terminating,
             Self::Terminated { .. } => StateKind::Terminated,
@@ -579,6 +534,34 @@ impl SessionState {
     /// Returns true if the program runs, also if it is not ready yet.
     pub fn has_program(&self) -> bool {
         matches!(self, Self::Running { .. })
+    }
+
+    /// Returns the condition of the program if the session is hibernated.
+    pub fn sleep(&self) -> Option<Sleep> {
+        if let Self::Hibernated { sleep, .. } = self {
+            Some(*sleep)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the step that the session takes if it has to leave its agent now.
+    pub(crate) fn after_stop(&self) -> AfterStop {
+        match self {
+            Self::Moving { then, .. } => *then,
+            Self::Hibernated { is_wanted: true, .. } => AfterStop::Wake,
+            Self::Hibernated { is_wanted: false, .. } | Self::Hibernating { .. } => AfterStop::Sleep,
+            Self::Pending { .. }
+            | Self::Starting { .. }
+            | Self::Running { .. }
+            | Self::Waking { .. }
+            | Self::Terminating { .. }
+            | Self::Terminated { .. }
+            | Self::Failed { .. }
+            | Self::Lost { .. }
+            | Self::Restarting { .. }
+            | Self::Restoring { .. } => AfterStop::Start,
+        }
     }
 
     /// Returns true if the session is live and waits for no command.

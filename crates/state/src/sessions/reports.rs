@@ -11,7 +11,7 @@ use regent_types::{AgentId, Epoch};
 use serde::{Deserialize, Serialize};
 
 use super::reported::{ReportedSession, ReportedState};
-use super::{lifecycle, strays};
+use super::{lifecycle, sleep, strays};
 use crate::limits::cut;
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
@@ -135,7 +135,7 @@ fn apply_state(txn: &mut Txn<'_>, session: &Session, report: &ReportedSession) -
         // Each run of a waiting command ends with its condition, so its progress adds nothing.
         (ReportedState::Starting, _) if session.waits_for_platform() => false,
         (ReportedState::Hibernated, SessionState::Running { .. }) => {
-            lifecycle::hibernated(txn, with_details(), "hibernated according to its agent");
+            sleep::confirm(txn, with_details(), "hibernated according to its agent");
             true
         }
         (

@@ -1,6 +1,4 @@
-//! Requests about an existing session: change, share, delete, end, restart, hibernate and wake.
-//!
-//! A hibernated session keeps its agent, its resources and its home.
+//! Requests about an existing session: change, share, delete, end and restart.
 
 use std::sync::Arc;
 
@@ -10,14 +8,15 @@ use serde::{Deserialize, Serialize};
 use super::lifecycle::{self, EndCause, StartCause};
 use super::placement::Demand;
 use super::validate::{check_span, check_tags};
-use super::{eviction, exclusive, placement, quota};
+use super::{eviction, exclusive, placement, quota, resolve};
 use crate::commands::{self, NewCommand};
 use crate::homes::claim::{self, Claim};
 use crate::limits::MAX_GROUP_NAME;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::{Permission, exclusion};
 use crate::record::{
-    Action, Audience, Command, CommandState, Payload, Session, SessionOptions, SessionState, Tags, User,
+    Action, AfterStop, Audience, Command, CommandState, Payload, Session, SessionOptions, SessionState,
+    Sleep, Tags, User,
 };
 use crate::state::State;
 use crate::store::optional::optional_fields;
@@ -95,17 +94,27 @@ pub(crate) fn patch(txn: &mut Txn<'_>, op: &PatchSession) -> Applied {
         check_tags(tags)?;
     }
     check_span("idleTimeout", op.idle_timeout.flatten())?;
-    check_span("maxSessionDuration", op.max_duration.flatten())?;
+    if let Some(duration) = op.max_duration {
+        resolve::check_max_duration(
+            txn.state().template(&session.template).map(AsRef::as_ref),
+            duration,
+        )?;
+    }
     let mut session = Session::clone(&session);
     if let Some(tags) = &op.tags {
         session.tags = txn.share_tags(tags);
     }
     if op.idle_timeout.is_some() || op.max_duration.is_some() {
-        session.options = txn.share_options(&SessionOptions {
-            idle_timeout: op.idle_timeout.unwrap_or(session.options.idle_timeout),
-            max_duration: op.max_duration.unwrap_or(session.options.max_duration),
-            ..SessionOptions::clone(&session.options)
-        });
+        let mut options = SessionOptions::clone(&session.options);
+        if let Some(timeout) = op.idle_timeout {
+            options.idle_timeout = timeout;
+            options.chosen.idle_timeout = Some(timeout);
+        }
+        if let Some(duration) = op.max_duration {
+            options.max_duration = duration;
+            options.chosen.max_duration = duration;
+        }
+        session.options = txn.share_options(&options);
     }
     make_room(txn, &session)?;
     Ok(txn.put(EventKind::SessionUpdated, session).into())
@@ -151,62 +160,11 @@ pub(crate) fn share(txn: &mut Txn<'_>, name: &SessionName, with: &Audience, is_s
         .into())
 }
 
-/// Hibernates a running session.
-pub(crate) fn hibernate(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
-    let session = find_target(txn, op, |session| Permission::HibernateSession(session))?;
-    let (
-        Some(agent),
-        &SessionState::Running {
-            since,
-            is_ready: true,
-        },
-    ) = (session.agent.clone(), &session.state)
-    else {
-        return Err(wrong_state(&session, "only a running session can hibernate"));
-    };
-    txn.state().require_absent::<Command>(&op.command)?;
-    queue(txn, &session, agent, &op.command, Action::HibernateSession);
-    Ok(Outcome::SessionAction {
-        session: lifecycle::hibernating(txn, &session, since, &op.reason),
-        command: Some(op.command.clone()),
-    })
-}
-
-/// Wakes a hibernated session, or starts it again if it is exclusive or its agent has lost it.
-pub(crate) fn wake(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
-    let session = find_target(txn, op, |session| Permission::WakeSession(session))?;
-    let (Some(agent), &SessionState::Hibernated { needs_restart }) = (session.agent.clone(), &session.state)
-    else {
-        return Err(wrong_state(&session, "only a hibernated session can wake"));
-    };
-    txn.state().require_absent::<Command>(&op.command)?;
-    require_admitted(txn.state(), &session, &agent)?;
-    // Each run of an exclusive session has a fencing token and a permit of its own.
-    let session = if needs_restart || session.options.is_exclusive() {
-        let cause = StartCause::Woken(&op.reason);
-        lifecycle::start_generation(txn, Session::clone(&session), agent, op.command.clone(), cause)
-    } else {
-        queue(txn, &session, agent, &op.command, Action::WakeSession);
-        lifecycle::waking(txn, &session, &op.reason)
-    };
-    Ok(Outcome::SessionAction {
-        session,
-        command: Some(op.command.clone()),
-    })
-}
-
 /// Starts the next generation of a session, with its files unless the request asks for an empty home. The
 /// cluster does that at the end of a backoff.
 pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     let session = find_target(txn, op, |session| Permission::RestartSession(session))?;
-    txn.state().require_absent::<Command>(&op.command)?;
-    require_restartable(txn, &session)?;
-    if session.state.is_restoring() && !op.empty_home {
-        return Err(wrong_state(
-            &session,
-            "it starts when its files have arrived; --empty-home starts it without them",
-        ));
-    }
+    require_restartable(txn, &session, op)?;
 
     let home = claim::select_again(txn.state(), &session, op.empty_home)?;
     // A live session that keeps its home already counts against the disk quota.
@@ -214,12 +172,16 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     if needs_disk_quota && let Some(owner) = txn.state().owner_of(&session) {
         quota::check_disk(txn.state(), owner, &session, &home)?;
     }
-    let agent = agent_for_restart(txn.state(), &session, &home)?;
+    let holds_its_room = !session.state.is_final() && session.state.sleep().is_none();
+    let agent = match session.agent.clone() {
+        Some(agent) if holds_its_room => agent,
+        Some(_) | None => find_room(txn.state(), &session, &home)?,
+    };
 
     let mut session = Session::clone(&session);
     let is_manual = !txn.may(Permission::ActAsCluster);
     if is_manual {
-        require_admitted(txn.state(), &session, &agent)?;
+        require_admitted(txn.state(), &session, Some(&agent))?;
         if txn.state().agent(&agent).is_some_and(|agent| agent.is_broken()) {
             return Err(wrong_state(
                 &session,
@@ -229,23 +191,56 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
         count_manual_restart(&mut session);
     }
 
+    let reason = if op.empty_home {
+        "restarted with an empty home"
+    } else {
+        &op.reason
+    };
+    Ok(start_again(txn, session, home, agent, &op.command, reason))
+}
+
+/// Performs a restart that has passed all checks. `agent` is the result of its placement.
+pub(super) fn start_again(
+    txn: &mut Txn<'_>,
+    mut session: Session,
+    home: Claim,
+    agent: AgentId,
+    command: &CommandId,
+    reason: &str,
+) -> Outcome {
     if session.waits_for_platform() {
         cancel_wait(txn, &session);
     }
     claim::take(txn, &mut session, home);
-    let cause = StartCause::Restarted(if op.empty_home {
-        "restarted with an empty home"
-    } else {
-        &op.reason
-    });
-    let session = lifecycle::start_generation(txn, session, agent, op.command.clone(), cause);
+
+    if let Some(own) = session.agent.clone()
+        && own != agent
+        && !session.state.is_final()
+    {
+        // The program must end before the session leaves, so the session is placed again after that.
+        if session.state.sleep() != Some(Sleep::Stopped) {
+            let session = lifecycle::moving(txn, &session, own, command.clone(), AfterStop::Wake, reason);
+            return Outcome::SessionAction {
+                session,
+                command: None,
+            };
+        }
+        lifecycle::remove_stopped_program(txn, &session);
+    }
+    let session = lifecycle::start_generation(
+        txn,
+        session,
+        agent,
+        command.clone(),
+        StartCause::Restarted(reason),
+    );
     // A session that waits for its files has no start command yet.
-    let command = (!session.state.is_restoring()).then(|| op.command.clone());
-    Ok(Outcome::SessionAction { session, command })
+    let command = (!session.state.is_restoring()).then(|| command.clone());
+    Outcome::SessionAction { session, command }
 }
 
 /// Counts a restart that a user has requested, and resets the backoff.
-fn count_manual_restart(session: &mut Session) {
+pub(super) fn count_manual_restart(session: &mut Session) {
     let mut history = session.history();
     // A session in its backoff has counted this restart already.
     if !matches!(session.state, SessionState::Restarting { .. }) {
@@ -266,44 +261,58 @@ fn cancel_wait(txn: &mut Txn<'_>, session: &Session) {
 }
 
 /// Rejects a request for a start that would end the session, because its owner has lost access.
-fn require_admitted(state: &State, session: &Session, agent: &AgentId) -> Result<(), Rejection> {
-    exclusion(state, session, Some(agent)).map_or(Ok(()), |why| Err(Rejection::Forbidden(why)))
+pub(super) fn require_admitted(
+    state: &State,
+    session: &Session,
+    agent: Option<&AgentId>,
+) -> Result<(), Rejection> {
+    exclusion(state, session, agent).map_or(Ok(()), |why| Err(Rejection::Forbidden(why)))
 }
 
-/// Rejects the restart of a session that was deleted or is changing its state. An ended session needs quota again.
-fn require_restartable(txn: &Txn<'_>, session: &Session) -> Result<(), Rejection> {
+/// Rejects the restart of a session that was deleted or is changing its state, or that needs more than its quota has.
+pub(super) fn require_restartable(
+    txn: &Txn<'_>,
+    session: &Session,
+    op: &SessionOperation,
+) -> Result<(), Rejection> {
     let state = txn.state();
+    state.require_absent::<Command>(&op.command)?;
     if session.is_deleted {
         return Err(wrong_state(session, "it was deleted; create a new session"));
     }
-    if session.state.is_settled() || session.waits_for_platform() {
-        return Ok(());
-    }
-    if !session.state.is_final() {
-        return Err(wrong_state(session, "wait until that has finished"));
-    }
-    exclusive::require_ended(state, session)?;
-    let limit = session.options.max_duration;
-    if limit.is_some_and(|limit| session.created_at.plus(limit) <= txn.now()) {
+    if session.state.is_restoring() && !op.empty_home {
         return Err(wrong_state(
             session,
-            "its maximum duration is over; create a session of the same name, which takes over its files",
+            "it starts when its files have arrived; --empty-home starts it without them",
         ));
     }
-    let owner = state.owner_of(session);
-    let owner = owner.ok_or_else(|| wrong_state(session, "its user was deleted"))?;
-    quota::check(state, owner, session.cpu, session.memory)
+    if session.state.is_final() || session.sleeps_without_agent() {
+        exclusive::require_ended(state, session)?;
+        require_time_left(txn, session)?;
+    } else if !session.state.is_settled() && !session.waits_for_platform() {
+        return Err(wrong_state(session, "wait until that has finished"));
+    }
+    quota::check_growth(state, session)
 }
 
-/// Returns the agent on which a session restarts. An ended session needs capacity again.
-fn agent_for_restart(state: &State, session: &Session, home: &Claim) -> Result<AgentId, Rejection> {
-    if !session.state.is_final()
-        && let Some(agent) = session.agent.clone()
-    {
-        return Ok(agent);
+/// Rejects a start after the maximum duration.
+pub(super) fn require_time_left(txn: &Txn<'_>, session: &Session) -> Result<(), Rejection> {
+    let limit = session.options.max_duration;
+    if limit.is_none_or(|limit| txn.now() < session.created_at.plus(limit)) {
+        return Ok(());
     }
+    let why = if session.state.is_final() {
+        "its maximum duration is over; create a session of the same name, which takes over its files"
+    } else {
+        "it is older than its maximum duration would be; create a new session"
+    };
+    Err(wrong_state(session, why))
+}
+
+/// Returns the agent for a restart that needs more room than the session holds, or other abilities.
+pub(super) fn find_room(state: &State, session: &Session, home: &Claim) -> Result<AgentId, Rejection> {
     placement::choose(state, &Demand::requested(session, home)).map_err(|reasons| {
-        if home.place().is_none_or(|place| !place.is_binding) {
+        if !session.state.is_final() || home.place().is_none_or(|place| !place.is_binding) {
             return Rejection::NoAgents(reasons);
         }
         let why = placement::describe(&reasons);
@@ -420,7 +429,11 @@ pub(crate) fn stop_live(
     let session = &session;
     let reason_or = |default| if reason.is_empty() { default } else { reason };
     let Some(agent) = session.agent.clone() else {
-        let reason = reason_or("stopped while waiting for capacity");
+        let reason = if session.is_queued() {
+            reason_or("stopped while waiting for capacity")
+        } else {
+            reason
+        };
         return lifecycle::end(txn, session.clone(), EndCause::Stopped(None), reason);
     };
 
@@ -487,7 +500,7 @@ fn find(
     Ok(session.clone())
 }
 
-fn queue(
+pub(super) fn queue(
     txn: &mut Txn<'_>,
     session: &Session,
     agent: AgentId,

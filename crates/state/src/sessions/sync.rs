@@ -63,12 +63,8 @@ impl Mismatch<'_> {
     /// Returns true if the agent does not find an exclusive session that should be running under its host lease.
     fn is_missing_exclusive(&self, state: &State) -> bool {
         let session = &self.session;
-        let should_run = matches!(
-            session.state,
-            SessionState::Running { .. } | SessionState::Hibernating { .. }
-        );
         let is_reported = self.report.is_some_and(|report| is_current(session, report));
-        should_run && state.copy_holds_lease(session) && !is_reported
+        session.state.has_program() && state.copy_holds_lease(session) && !is_reported
     }
 }
 
@@ -198,12 +194,10 @@ fn recover(txn: &mut Txn<'_>, session: &Session, agent: &AgentId, ids: &mut Ids)
     };
     match session.state {
         SessionState::Running { .. } => start_again(txn, StartCause::Missing),
-        SessionState::Hibernated { needs_restart: false } => {
-            lifecycle::hibernated_and_missing(txn, session.clone(), agent);
-        }
-        SessionState::Hibernating { .. } => {
+        SessionState::Hibernated { .. } | SessionState::Hibernating { .. } => {
             fail_command(txn, session, &Action::HibernateSession);
-            lifecycle::hibernated_and_missing(txn, session.clone(), agent);
+            let reason = format!("agent {agent} no longer has it: waking will start it again");
+            lifecycle::unassign(txn, session.clone(), &reason);
         }
         SessionState::Waking { .. } => {
             // Without a wake command, a start command is queued already.
@@ -218,7 +212,6 @@ fn recover(txn: &mut Txn<'_>, session: &Session, agent: &AgentId, ids: &mut Ids)
         | SessionState::Restarting { .. }
         | SessionState::Restoring { .. }
         | SessionState::Moving { .. }
-        | SessionState::Hibernated { .. }
         | SessionState::Terminated { .. }
         | SessionState::Failed { .. }
         | SessionState::Lost { .. } => {}
@@ -244,9 +237,10 @@ fn restart_deadline(txn: &mut Txn<'_>, session: &Session) {
         SessionState::Hibernating { .. } => Some(HIBERNATE_TIMEOUT_MS),
         SessionState::Waking { .. } => Some(WAKE_TIMEOUT_MS),
         SessionState::Terminating { .. } | SessionState::Moving { .. } => Some(STOP_TIMEOUT_MS),
-        SessionState::Restarting { .. } | SessionState::Restoring { .. } => None,
+        SessionState::Restarting { .. }
+        | SessionState::Restoring { .. }
+        | SessionState::Hibernated { .. } => None,
         SessionState::Running { .. }
-        | SessionState::Hibernated { .. }
         | SessionState::Terminated { .. }
         | SessionState::Failed { .. }
         | SessionState::Lost { .. } => return,

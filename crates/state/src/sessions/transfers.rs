@@ -13,7 +13,7 @@
 //! A home follows its session, and `hosts` decides when a session leaves an agent. So `hosts` chooses the first target in a drain.
 //! If a target goes offline, nothing happens here until its host timeout ends, and `hosts` places the waiting session again.
 //!
-//! Invariant: a home changes its agent only while no session uses it, or while its session waits for it.
+//! Invariant: a home changes its agent only while no session uses it, or while its session waits for it or sleeps without an agent.
 
 use std::sync::Arc;
 
@@ -112,7 +112,7 @@ pub(crate) fn next_step(state: &State, home: &SavedHome) -> Option<Step> {
         .session
         .as_ref()
         .filter(|session| session.state.is_restoring());
-    let is_unused = waiting.is_some() || home.session.is_none();
+    let is_unused = waiting.is_some() || home.placed_session().is_none();
     if saves.requests.revert_to.is_some() && saves.is_final() && is_unused {
         return Some(Step::Revert);
     }
@@ -189,7 +189,7 @@ fn can_return(state: &State, session: &Session, writer: &AgentId) -> bool {
         .is_some_and(|agent| agent.is_draining() && agent.is_online());
     let is_revoked = state.host_lease(writer).is_some_and(|lease| lease.is_revoked());
     if is_move && is_draining && !is_revoked {
-        return true;
+        return placement::has_room(state, session, writer);
     }
     placement::fits(state, session, writer)
 }
@@ -202,7 +202,7 @@ fn wanted_target(state: &State, home: &SavedHome) -> Option<AgentId> {
     }
     let draining_writer = state.agent(&saves.writer).filter(|agent| agent.is_draining());
 
-    let Some(session) = &home.session else {
+    let Some(session) = home.placed_session() else {
         let must_move = draining_writer.is_some() || saves.is_abandoned || !saves.writer_has_files();
         let has_final_save = saves.is_final() && saves.history.latest.is_some();
         if must_move && has_final_save {

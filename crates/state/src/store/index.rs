@@ -399,7 +399,7 @@ impl<'a> SessionKeys<'a> {
             summary: Some(SessionSummary::of(session)),
             user: Some(session.user_id),
             state: Some(session.state.kind()).filter(|state| *state != StateKind::Running),
-            waits_since: session.is_queued().then_some(session.created_at),
+            waits_since: session.waits_for_room().then_some(session.created_at),
             ended_at: session.state.ended_at(),
             evictable_since: if session.has_temporary_files() {
                 None

@@ -5,6 +5,7 @@
 use regent_types::{Revision, TemplateName};
 
 use super::record::{Manifest, Needs, Template, TemplateFields, TemplateSettings};
+use crate::record::Sleep;
 use crate::time::Timestamp;
 
 const DEMO: &str = r#"{"apiVersion":"stream.space/v1alpha1","kind":"Template","metadata":{"name":"demo"},"spec":{"displayName":"Demo","description":"A small web page, served by the regent program itself on a free port.","category":"Examples","command":["regent","internal","demo"],"ports":[{"name":"http","containerPort":8080,"protocol":"TCP"}],"defaultResources":{"memory":"64Mi","cpu":"100m"},"hibernate":"pause"}}"#;
@@ -20,6 +21,7 @@ pub(crate) fn templates(now: Timestamp) -> [Template; 3] {
             needs: Needs {
                 has_command: true,
                 is_regent: text == DEMO,
+                sleep: Some(Sleep::Paused),
                 ..Needs::default()
             },
         },
@@ -29,6 +31,7 @@ pub(crate) fn templates(now: Timestamp) -> [Template; 3] {
         created_at: now,
         updated_at: now,
         changed: Revision(0),
+        version: Revision(0),
         settings: TemplateSettings::default(),
         first_lock: None,
         optional: TemplateFields::default(),

@@ -1,11 +1,13 @@
 //! Session templates and their manifests.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use arcstr::ArcStr;
-use regent_types::template::{ManifestSpec, Network};
+use regent_types::template::{HibernateMode, ManifestSpec, Network};
 use regent_types::{Revision, TemplateName};
 use serde::{Deserialize, Serialize};
 
-use crate::record::Audience;
+use crate::record::{Audience, HostLostPolicy, Placement, Resources, RestartPolicy, Sleep};
 use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
@@ -29,6 +31,8 @@ pub struct Template {
     pub updated_at: Timestamp,
     /// Revision of the last change.
     pub changed: Revision,
+    /// Revision of the last change of its manifest. Sessions from another version are outdated.
+    pub version: Revision,
     /// Rules of access, and defaults for its sessions.
     pub settings: TemplateSettings,
     /// Revision at which it first had `allowExec: false`. Tells it from a deleted template of that name, which had other secrets.
@@ -72,7 +76,11 @@ impl Record for Template {
         self.name.to_string()
     }
 
-    fn stamp(&mut self, _: Option<&Self>, revision: Revision, now: Timestamp) {
+    fn stamp(&mut self, old: Option<&Self>, revision: Revision, now: Timestamp) {
+        self.version = match old {
+            Some(old) if old.manifest == self.manifest => old.version,
+            Some(_) | None => revision,
+        };
         self.changed = revision;
         self.updated_at = now;
     }
@@ -93,6 +101,7 @@ optional_fields! {
 
 /// A template's rules of access, and the defaults for the options of its sessions.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub struct TemplateSettings {
     /// See [`SessionOptions`](crate::record::SessionOptions).
     pub persistent_home: bool,
@@ -118,6 +127,22 @@ pub struct TemplateSettings {
     pub saves: Option<Box<SaveRules>>,
     /// Each session needs a manifest of its own, with the values.
     pub has_parameters: bool,
+    /// Reserved CPU in thousandths of a core [default: the limit].
+    pub cpu_request: Option<u64>,
+    /// Default number of GPUs.
+    pub gpu: u16,
+    /// In milliseconds.
+    pub stop_after: Option<u64>,
+    /// Default and maximum, in milliseconds.
+    pub max_duration: Option<u64>,
+    /// New sessions wait for capacity by default.
+    pub queues: bool,
+    /// Constraints on the agents of all sessions.
+    pub placement: Placement,
+    /// Menu of sizes. Without one, users choose any amounts.
+    pub sizes: Vec<Size>,
+    /// Shared folders by name.
+    pub folders: BTreeMap<String, Writers>,
     /// Optional fields.
     pub optional: TemplateSettingFields,
 }
@@ -134,24 +159,26 @@ impl TemplateSettings {
     }
 }
 
-/// Exits after which a session's program starts again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the names say everything")]
-pub enum RestartPolicy {
-    Never,
-    OnFailure,
-    Always,
+/// An entry in the menu of a template's sizes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Size {
+    /// Unique within the template.
+    pub name: String,
+    /// Replaces defaults of the template.
+    pub resources: Resources,
+    /// Adds to the constraints of the template.
+    pub placement: Placement,
+    /// Groups that may use it, besides operators. Empty for all users.
+    pub groups: BTreeSet<String>,
 }
 
-/// Behavior of a session whose machine is lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum HostLostPolicy {
-    /// Waits for its agent.
-    Wait,
-    /// Starts on another agent.
-    Replace,
-    /// Starts on another agent if its home was protected, and waits otherwise.
-    Restore,
+/// Users who may write to a shared folder.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Writers {
+    /// All users of the template.
+    All,
+    /// The members of these groups.
+    Groups(BTreeSet<String>),
 }
 
 /// Manifest of a template or session.
@@ -175,12 +202,20 @@ pub struct Needs {
     pub is_regent: bool,
     /// It sets `network: none`.
     pub no_network: bool,
+    /// It sets `network: restricted`.
+    pub restricted_network: bool,
     /// It sets `security.runtime`.
     pub container_runtime: bool,
     /// True if it has `network: public`, and does not just get that as the default.
     pub public_network: bool,
     /// True if it has a `podTemplate` or a `storageClass`.
     pub pod: bool,
+    /// It mounts a volume other than the home.
+    pub volume: bool,
+    /// One of its volumes is a `hostPath`.
+    pub host_path: bool,
+    /// Its method of hibernation [default: that of the runtime].
+    pub sleep: Option<Sleep>,
     /// Optional fields.
     pub optional: NeedsFields,
 }
@@ -199,9 +234,16 @@ impl From<&ManifestSpec> for Needs {
             has_command: !spec.command.is_empty(),
             is_regent: !has_image && spec.command.first().is_some_and(|program| program == "regent"),
             no_network: spec.network == Some(Network::None),
+            restricted_network: spec.network == Some(Network::Restricted),
             container_runtime: spec.security.runtime.is_some(),
             public_network: spec.network == Some(Network::Public),
             pod: !spec.pod_template.is_empty() || spec.storage_class.is_some(),
+            volume: spec.volume_mounts.iter().any(|mount| !mount.is_home()),
+            host_path: spec.volume_mounts.iter().any(|mount| mount.host_path.is_some()),
+            sleep: spec.hibernate.map(|mode| match mode {
+                HibernateMode::Pause => Sleep::Paused,
+                HibernateMode::Restart => Sleep::Stopped,
+            }),
             optional: NeedsFields::default(),
         }
     }

@@ -169,6 +169,8 @@ pub struct Quota {
     pub memory: Option<u64>,
     /// Disk space in bytes.
     pub disk: Option<u64>,
+    /// Number of GPUs.
+    pub gpu: Option<u32>,
     /// Optional fields.
     pub optional: QuotaFields,
 }

@@ -21,7 +21,7 @@ role alice user
 groups alice groups=a,b
 token t1 user=alice ttl=1h
 token t2 user=alice login=hash-2 ttl=1h
-template mine manifest={} create-only
+template mine manifest={} create-only stop-after=1h sizes=large,gpu:1,groups:a folders=data:a
 delete-template mine
 agent dev sessions=5 platform=process region=eu labels=gpu:yes,disk:fast cpu=4000 memory=8Gi host-timeout=9s storage=nfs
 connect dev node=2 runtime=r1 sessions=s1:running:1,s2:exited seed=r
@@ -77,6 +77,8 @@ access web purpose=exec
 revoke-lease jobs reason=why
 share web users=admin groups=a
 restart web command=w2
+update web command=w5 size=large cpu=500 gpu=1
+stop-hibernated web command=w6
 move web command=w3
 end-session web command=w4
 has-home dev2 7 old admin demo
@@ -226,11 +228,13 @@ fn name(request: &Request) -> &'static str {
         Op::BeginOrder { .. } => "BeginOrder",
         Op::FinishOrder(_) => "FinishOrder",
         Op::SetDefaultQuota(_) => "SetDefaultQuota",
+        Op::UpdateSession(_) => "UpdateSession",
+        Op::StopHibernated(_) => "StopHibernated",
     }
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 96;
+const VARIANTS: usize = 98;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

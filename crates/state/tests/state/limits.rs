@@ -11,8 +11,8 @@ use regent_state::operation::{
     SessionOperation,
 };
 use regent_state::record::{
-    AgentFields, Capabilities, Capacity, Labels, Quota, Role, SessionOptions, Subject, TokenFields,
-    UserFields, WaiterLocation,
+    AgentFields, Capabilities, Capacity, Choices, Labels, Quota, Role, Subject, TokenFields, UserFields,
+    WaiterLocation,
 };
 use regent_state::{
     Applied, Caller, Idempotency, Leadership, MAX_EVENT_BYTES, MAX_RECORDED_EACH, Meta, Operation, Outcome,
@@ -122,13 +122,11 @@ fn create_with(state: &mut State, who: &str, name: &str, change: impl FnOnce(&mu
         command: CommandId::new(format!("start-{name}")).unwrap(),
         user: UserName::new(who).unwrap(),
         template: TemplateName::new("demo").unwrap(),
-        cpu: None,
-        memory: None,
         tags: [].into(),
-        queue: true,
+        queue: Some(true),
         is_named: false,
         manifest: None,
-        options: SessionOptions::default(),
+        choices: Choices::default(),
     };
     change(&mut create);
     apply(state, token(who), Operation::CreateSession(Box::new(create)))
@@ -394,12 +392,13 @@ fn bytes_of_sessions_per_user_are_limited() {
         let mut manifest = template.manifest.clone();
         manifest.text = "x".repeat(60_000).into();
         op.manifest = Some((manifest, template.changed));
-        op.options
+        op.choices
             .placement
             .labels
             .insert("a".to_owned(), "x".repeat(20_000));
     };
-    let fitting = MAX_SESSION_BYTES_EACH / 80_100;
+    // Labels are stored twice: as chosen, and together with those of the template.
+    let fitting = MAX_SESSION_BYTES_EACH / 100_100;
     for n in 0..fitting {
         create_with(&mut state, "alice", &format!("s{n}"), large).unwrap();
     }
@@ -516,7 +515,12 @@ fn icons_are_limited_in_total_and_absent_from_events() {
             },
             optional: regent_state::record::TemplateFields::default(),
         };
-        apply(&mut state, token("admin"), Operation::PutTemplate(operation)).map(drop)
+        apply(
+            &mut state,
+            token("admin"),
+            Operation::PutTemplate(Box::new(operation)),
+        )
+        .map(drop)
     };
     put("a", 1).unwrap();
     put("a", regent_state::limits::MAX_ICONS).unwrap();

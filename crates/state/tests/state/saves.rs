@@ -50,7 +50,7 @@ fn writes_of_lost_machines_and_reverts_stay_reachable() {
 
 /// `just properties` raises the number.
 #[expect(clippy::disallowed_methods, reason = "a setting of the test")]
-fn seeds() -> usize {
+pub(crate) fn seeds() -> usize {
     std::env::var("PROPTEST_CASES").map_or(24, |cases| cases.parse().unwrap())
 }
 

@@ -2,6 +2,7 @@
 
 use regent_types::NodeId;
 
+use crate::harness::script::play;
 use crate::harness::world::World;
 
 /// Returns a cluster with the machine `one`.
@@ -17,21 +18,6 @@ fn cluster() -> World {
     world
 }
 
-/// Runs steps. The output of `STEP -> TEXT` must contain the text. Other steps must be neither rejected nor stale.
-fn play(world: &mut World, steps: &str) {
-    for line in steps.lines() {
-        if let Some((step, expected)) = line.split_once(" -> ") {
-            let output = world.step(step);
-            assert!(output.contains(expected), "{line}\n{output}");
-        } else {
-            let output = world.step(line);
-            let has_failed = output.contains(" rejected ") || output.contains(" ok stale");
-            assert!(!has_failed, "{line}\n{output}");
-        }
-    }
-    world.verify();
-}
-
 fn node_of(world: &World, machine: &str) -> Option<u64> {
     let member = world.state.member_named(&machine.parse().unwrap())?;
     Some(member.id.0)
@@ -44,6 +30,24 @@ fn tokens(world: &World) -> Vec<&str> {
         .values()
         .map(|token| token.id.as_str())
         .collect()
+}
+
+#[test]
+fn cluster_has_a_recovery_key_before_its_first_store() {
+    assert!(cluster().state.recovery_key().is_some());
+}
+
+#[test]
+fn token_of_an_online_agent_admits_no_copy() {
+    play(
+        &mut cluster(),
+        "agent dev
+         connect dev
+         token j1 join=node ttl=1h
+         join copy token=j1 node=b agent-token=agent-dev -> agent dev, which is online
+         disconnect dev
+         join copy token=j1 node=b agent-token=agent-dev",
+    );
 }
 
 #[test]

@@ -14,7 +14,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use regent_state::faults::{HOME_FAULT, HomeFault};
 use regent_state::operation::{CreateSession, HomePath, RequestFields, SessionOperation};
-use regent_state::record::{HostLostPolicy, Scheduling, SessionOptions, Tags};
+use regent_state::record::{Choices, HostLostPolicy, Scheduling, Tags};
 use regent_state::{Operation, Outcome, State};
 use regent_types::{AgentId, HomeId, HomeName, SessionId, UserId};
 
@@ -22,7 +22,7 @@ use self::agent::{Agent, Marker};
 use self::cluster::{Cluster, HOUR, parse};
 
 const SEEDS: u64 = 60;
-const STEPS: usize = 120;
+const STEPS: usize = 140;
 const USERS: [&str; 3] = ["alice", "bob", "mal"];
 const TEMPLATES: [&str; 2] = ["open", "locked"];
 const NAMES: [&str; 3] = ["x", "y", "z"];
@@ -114,7 +114,7 @@ impl Model {
     fn step(&mut self) {
         let (name, user, n) = (self.pick(&NAMES), self.pick(&USERS), self.rng.random_range(0..2));
         let id: AgentId = self.agents[n].id.clone();
-        let action = self.rng.random_range(0..100);
+        let action = self.rng.random_range(0..116);
         self.log.push(format!(
             "@{} action {action}: {name}, {user}, {id}",
             self.cluster.state.revision()
@@ -144,6 +144,7 @@ impl Model {
             89 => self.cluster.replace_user(user),
             90..96 => self.wait(*[HOUR / 30, 13 * HOUR, 400 * HOUR].get(action % 3).unwrap()),
             96..98 => self.backup = Some((self.cluster.state.clone(), self.beliefs.clone())),
+            100.. => self.hibernate_or_wake(name),
             _ => {
                 if let Some((state, beliefs)) = self.backup.clone() {
                     self.agents
@@ -166,16 +167,14 @@ impl Model {
             user: parse(user),
             template: parse(template),
             manifest: None,
-            cpu: None,
-            memory: None,
             tags: Tags::default(),
-            options: SessionOptions {
+            choices: Choices {
                 persistent_home: Some(kind < 2),
                 max_duration: (kind == 4).then_some(HOUR),
                 on_host_lost: (kind == 2).then_some(HostLostPolicy::Replace),
-                ..SessionOptions::default()
+                ..Choices::default()
             },
-            queue: self.rng.random(),
+            queue: Some(self.rng.random()),
         };
         let Ok(Outcome::Record(regent_state::AnyRecord::Session(session))) =
             self.cluster.apply(Operation::CreateSession(Box::new(create)))
@@ -242,6 +241,17 @@ impl Model {
         }
         if is_empty {
             self.beliefs.seen_in.remove(&self.beliefs.files_of[&session.id]);
+        }
+    }
+
+    fn hibernate_or_wake(&mut self, name: &str) {
+        let request = self.request(name);
+        if self
+            .cluster
+            .apply(Operation::HibernateSession(request.clone()))
+            .is_err()
+        {
+            drop(self.cluster.apply(Operation::WakeSession(request)));
         }
     }
 

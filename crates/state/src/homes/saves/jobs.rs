@@ -56,6 +56,12 @@ impl State {
             let role = self.role_for(saves, agent)?;
             let start_id = match (role, &home.session) {
                 (Role::Writer, Some(session)) if !self.is_quiet(&home) => Some(session.start()),
+                // The agent still lists a stopped session, and must know that this does not hold up the last save.
+                (Role::Writer, Some(session))
+                    if session.state.sleep().is_some() && session.agent.is_some() =>
+                {
+                    Some(session.start())
+                }
                 _ => None,
             };
             let rules = self

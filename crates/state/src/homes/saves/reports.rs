@@ -241,6 +241,10 @@ impl<'a> Report<'a> {
         if self.op.ticket < saves.requests.requested {
             return;
         }
+        // A wake has started the program during the last save, which then fails because files change.
+        if self.op.ticket < saves.jobs.started {
+            return;
+        }
         self.set_error(saves, self.op.result.as_error());
         saves.requests.names.clear();
         // The save after the end of the program has failed. Cancel a revert, which must not overwrite unsaved files.

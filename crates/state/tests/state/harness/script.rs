@@ -68,6 +68,21 @@ pub(crate) fn run(story: &str) -> String {
     format!("{}\n", result.trim_end())
 }
 
+/// Runs steps. The output of `STEP -> TEXT` must contain the text. Other steps must be neither rejected nor stale.
+pub(crate) fn play(world: &mut World, steps: &str) {
+    for line in steps.lines() {
+        if let Some((step, expected)) = line.split_once(" -> ") {
+            let output = world.step(step);
+            assert!(output.contains(expected), "{line}\n{output}");
+        } else {
+            let output = world.step(line);
+            let has_failed = output.contains(" rejected ") || output.contains(" ok stale");
+            assert!(!has_failed, "{line}\n{output}");
+        }
+    }
+    world.verify();
+}
+
 fn difference(file: &Path, written: &str, result: &str) -> String {
     let mut text = format!("{} comes out otherwise:\n", file.display());
     let (mut was, mut is) = (written.lines(), result.lines());

@@ -4,7 +4,8 @@ use regent_state::record::{
     Agent, Candidate, Capacity, Command, CommandState, Lease, LeasePrefix, Member, Quota, Scheduling,
     Session, Subject, Usage,
 };
-use regent_state::{AnyRecord, Applied, Event, Outcome, Rejection};
+use regent_state::{AnyRecord, Applied, Event, Outcome, Rejection, State};
+use regent_types::SessionName;
 
 use super::world::BEGIN;
 
@@ -131,6 +132,25 @@ pub(crate) fn session(r: &Session) -> String {
         text += &format!(" ({})", r.message());
     }
     text
+}
+
+/// Formats the settings that an update can change.
+pub(crate) fn settings(state: &State, name: &SessionName) -> String {
+    let session = state.session(name).unwrap();
+    let options = &session.options;
+    format!(
+        "size {}, {}m of {}m CPU, memory {}, writes to {:?}, {}\n",
+        options.size.as_deref().unwrap_or("none"),
+        options.cpu_request,
+        options.cpu,
+        options.memory,
+        options.writable_folders,
+        if state.is_outdated(session) {
+            "outdated"
+        } else {
+            "current"
+        }
+    )
 }
 
 pub(crate) fn home(r: &regent_state::record::Home) -> String {

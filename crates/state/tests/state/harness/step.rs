@@ -15,13 +15,12 @@ use regent_state::operation::{
     CreateToken, CreateUser, HomePath, InitCluster, JobResult, LinkAccounts, LinkedUsers, NameClaim,
     OutcomeDetails, PatchFields, PatchSession, PutTemplate, RegisterAgent, ReportFields, ReportJob,
     ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState, RequestFields, SaveRequest,
-    SessionOperation,
+    SessionOperation, UpdateSession,
 };
 use regent_state::record::{
-    AgentFields, Audience, Capabilities, Capacity, CapacityFields, HostLostPolicy, Labels, Manifest, Needs,
-    Payload, Placement, PlacementFields, ProviderFields, Quota, QuotaFields, RecoveryKey, RestartPolicy,
-    Role, Scheduling, SessionOptions, Store, StoreFields, Subject, TemplateFields, TemplateKind,
-    TemplateSettings, TokenFields, UserFields, WaiterLocation,
+    AgentFields, Audience, Capabilities, Capacity, CapacityFields, Isolation, Labels, Manifest, Needs,
+    OwnProgram, Payload, ProviderFields, Quota, QuotaFields, RecoveryKey, Role, Scheduling, Store,
+    StoreFields, Subject, TemplateFields, TemplateKind, TokenFields, UserFields, WaiterLocation,
 };
 use regent_state::{Caller, Idempotency, Leadership, Operation, Permission, policy};
 use regent_types::save::Duty;
@@ -34,6 +33,7 @@ use super::show;
 use super::world::World;
 
 mod set_up;
+mod settings;
 
 /// A parsed step.
 struct Step<'a> {
@@ -300,6 +300,7 @@ fn control(world: &mut World, step: &Step<'_>) -> Option<String> {
             )
             .unwrap();
         }
+        "settings" => text = show::settings(&world.state, &session(step.arg(0))),
         "rights" => text = rights(world, step.arg(0), step.arg(1)),
         "due" => text = due(world),
         "timers" => text = run_timers(world, step),
@@ -504,24 +505,6 @@ fn manifest(text: &str) -> Manifest {
     }
 }
 
-fn options(step: &Step<'_>) -> SessionOptions {
-    SessionOptions {
-        restart: step.raw("restart").map(|policy| match policy {
-            "never" => RestartPolicy::Never,
-            "on-failure" => RestartPolicy::OnFailure,
-            "always" => RestartPolicy::Always,
-            other => panic!("unknown policy {other:?}"),
-        }),
-        max_restarts: step.number("max-restarts").map(|n| u32::try_from(n).unwrap()),
-        on_host_lost: step
-            .flag("replace")
-            .then_some(HostLostPolicy::Replace)
-            .or(step.flag("restore").then_some(HostLostPolicy::Restore)),
-        exclusive: step.flag("exclusive").then_some(true),
-        ..SessionOptions::default()
-    }
-}
-
 /// Parses `users=a,b`.
 fn users(step: &Step<'_>) -> Option<Vec<UserName>> {
     Some(step.raw("users")?.split_terminator(',').map(user).collect())
@@ -587,12 +570,10 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             .map_or(Epoch(0), Epoch)
     };
     let run = step.number("run").map(|run| u32::try_from(run).unwrap());
+    let new_command = || command(step.raw("command").unwrap_or(&format!("n{}", state.revision())));
     let action = || SessionOperation {
         name: session(step.arg(0)),
-        command: command(
-            step.raw("command")
-                .unwrap_or_else(|| panic!("command= is missing: {}", step.line)),
-        ),
+        command: new_command(),
         reason: step.text("reason", ""),
         if_match: step.number("if-match").map(Revision),
         empty_home: false,
@@ -752,23 +733,19 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             false,
         ),
         "template" => {
-            let op = Operation::PutTemplate(PutTemplate {
+            let op = Operation::PutTemplate(Box::new(PutTemplate {
                 name: TemplateName::new(step.arg(0)).unwrap(),
-                manifest: manifest(&step.text("manifest", "{}")),
+                manifest: match step.raw("spec") {
+                    Some(spec) => manifest(&format!(r#"{{"metadata":{{"name":"any"}},"spec":{spec}}}"#)),
+                    None => manifest(&step.text("manifest", "{}")),
+                },
                 cpu: step.number("cpu").unwrap_or(100),
                 memory: step.number("memory").unwrap_or(1 << 20),
                 create_only: step.flag("create-only"),
                 if_match: step.number("if-match").map(Revision),
-                settings: TemplateSettings {
-                    idle_timeout: step.number("idle"),
-                    restart: options(step).restart,
-                    allowed: audience(step).non_empty(),
-                    has_parameters: step.flag("parameters"),
-                    forbids_exec: step.flag("no-exec"),
-                    ..TemplateSettings::default()
-                },
+                settings: settings::template(step),
                 optional: TemplateFields::default(),
-            });
+            }));
             (op, false)
         }
         "delete-template" => (
@@ -794,6 +771,12 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                         .map(|runs| runs.split(',').map(template_kind).collect()),
                     host_timeout: step.number("host-timeout"),
                     home_storage: step.raw("storage").map(str::to_owned),
+                    isolation: step.flag("containers").then_some(Isolation::Container),
+                    folders: step
+                        .text("folders", "")
+                        .split_terminator(',')
+                        .map(str::to_owned)
+                        .collect(),
                     ..Capabilities::default()
                 },
                 optional: AgentFields::default(),
@@ -1008,35 +991,17 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
         "create" => {
             let mut op = CreateSession {
                 name: session(step.arg(0)),
-                command: command(
-                    step.raw("command")
-                        .unwrap_or_else(|| panic!("command=: {}", step.line)),
-                ),
+                command: new_command(),
                 user: user(step.raw("user").unwrap_or("admin")),
                 template: TemplateName::new(step.raw("template").unwrap_or("demo")).unwrap(),
-                cpu: step.number("cpu"),
-                memory: step.number("memory"),
                 tags: step
                     .raw("tags")
                     .map_or_else(|| [].into(), |t| t.split(',').map(str::to_owned).collect()),
-                queue: step.flag("queue"),
+                queue: step.flag("queue").then_some(true),
                 is_named: step.flag("named"),
                 manifest: None,
-                options: SessionOptions {
-                    idle_timeout: step.number("idle"),
-                    max_duration: step.number("max"),
-                    placement: Placement {
-                        platform: step.raw("platform").map(str::to_owned),
-                        region: step.raw("region").map(str::to_owned),
-                        labels: labels(step.raw("labels")),
-                        optional: PlacementFields::default(),
-                    },
-                    persistent_home: step.flag("persistent").then_some(true),
-                    ..options(step)
-                },
+                choices: settings::choices(step),
             };
-            op.options.disk = step.number("disk");
-            op.options.home = step.raw("home").map(|name| name.parse().unwrap());
             let current = state
                 .template(&op.template)
                 .map_or(Revision(0), |template| template.changed);
@@ -1154,6 +1119,30 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
         }
         "hibernate" => (Operation::HibernateSession(action()), false),
         "wake" => (Operation::WakeSession(action()), false),
+        "stop-hibernated" => (Operation::StopHibernated(action()), true),
+        "update" => {
+            let old = state.session(&session(step.arg(0)));
+            let template = old.and_then(|old| state.template(&old.template));
+            let current = template.map_or(Revision(0), |template| template.changed);
+            let op = UpdateSession {
+                request: action(),
+                manifest: template.map_or_else(|| manifest("{}"), |template| template.manifest.clone()),
+                based_on: step.number("based-on").map_or(current, Revision),
+                program: OwnProgram::default(),
+                size: step.raw("size").map(str::to_owned),
+                resources: settings::resources(step),
+            };
+            (Operation::UpdateSession(Box::new(op)), false)
+        }
+        "place" if step.words.is_empty() => {
+            let waiting = state.waiting_sessions().map(|one| {
+                (
+                    one.name.clone(),
+                    command(&format!("{}-{}", new_command(), one.name)),
+                )
+            });
+            (Operation::PlaceQueued(waiting.collect()), true)
+        }
         "place" => {
             let pairs = step.words.iter().map(|pair| pair.split_once(':').unwrap());
             (
@@ -1169,10 +1158,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 .unwrap_or_default();
             let op = Operation::SessionOverdue {
                 changed,
-                command: command(
-                    step.raw("command")
-                        .unwrap_or_else(|| panic!("command=: {}", step.line)),
-                ),
+                command: new_command(),
                 name,
             };
             (op, true)
@@ -1552,6 +1538,7 @@ fn capacity(step: &Step<'_>) -> Capacity {
         max_sessions: step.number("sessions").map(|n| u32::try_from(n).unwrap()),
         cpu: step.number("cpu"),
         memory: step.number("memory"),
+        gpu: step.number("gpu").map(|n| u32::try_from(n).unwrap()),
         optional: CapacityFields::default(),
     }
 }
@@ -1571,6 +1558,7 @@ fn quota(step: &Step<'_>) -> Quota {
         cpu: step.number("cpu"),
         memory: step.number("memory"),
         disk: step.number("disk"),
+        gpu: step.number("gpu").map(|n| u32::try_from(n).unwrap()),
         optional: QuotaFields::default(),
     }
 }

@@ -22,6 +22,8 @@ pub(crate) struct World {
     pub(crate) leadership: Leadership,
     pub(crate) caller: Caller,
     pub(crate) idempotency: Option<Idempotency>,
+    /// Skips the checks after each operation, which are slow in long stories.
+    pub(crate) is_unchecked: bool,
     /// State before the first entry of the log.
     first: State,
     log: Vec<(Meta, Vec<u8>)>,
@@ -46,6 +48,7 @@ impl World {
             },
             caller: Caller::Node(NodeId(1)),
             idempotency: None,
+            is_unchecked: false,
             first: State::new(),
             log: Vec::new(),
             outcomes: Vec::new(),
@@ -111,6 +114,9 @@ impl World {
         let applied = self.state.apply(&meta, &request);
         self.log.push((meta, request.encode()));
         self.outcomes.push(applied.clone());
+        if self.is_unchecked {
+            return (meta.revision, applied);
+        }
         self.state
             .check()
             .unwrap_or_else(|e| panic!("after {request:?}: {e}"));

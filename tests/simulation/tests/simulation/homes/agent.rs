@@ -221,13 +221,25 @@ impl Agent {
                 home
             }
             Action::RemoveHome(home, _) => Some(home),
-            Action::Hibernate(_) | Action::Wake(_) => None,
+            Action::Hibernate(target) => {
+                return Ok(self.set_state(&target.session, ObservedState::Hibernated));
+            }
+            Action::Wake(target) => return Ok(self.set_state(&target.session, ObservedState::Running)),
         };
         if let Some(home) = home {
             self.require_unused(home)?;
             self.work.1.extend(self.homes.remove(&home).map(|_| home));
         }
         Ok(Ok(Value::Null))
+    }
+
+    fn set_state(&mut self, name: &SessionName, state: ObservedState) -> Result<Value, &'static str> {
+        let one = self.sessions.get_mut(name).ok_or("the session is missing")?;
+        if matches!(one.state, ObservedState::Exited(_)) {
+            return Err("the program has exited");
+        }
+        one.state = state;
+        Ok(result_of(one))
     }
 
     fn start(&mut self, spec: &StartSpec) -> Result<Result<Value, &'static str>, String> {
@@ -277,7 +289,7 @@ impl Agent {
         let mut running = self
             .sessions
             .values()
-            .filter(|one| one.state == ObservedState::Running);
+            .filter(|one| !matches!(one.state, ObservedState::Exited(_)));
         match running.find(|one| one.notes.home == home) {
             Some(one) => Err(format!(
                 "home {home} is changed under the program of start {}",

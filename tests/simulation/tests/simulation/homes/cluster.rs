@@ -54,11 +54,12 @@ impl Cluster {
                 if_match: None,
                 settings: TemplateSettings {
                     forbids_exec: name != "open",
+                    stop_after: Some(2_000),
                     ..TemplateSettings::default()
                 },
                 optional: TemplateFields::default(),
             };
-            cluster.apply(Operation::PutTemplate(template)).unwrap();
+            cluster.apply(Operation::PutTemplate(Box::new(template))).unwrap();
         }
         cluster
     }

@@ -41,7 +41,10 @@ pub(super) fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             hash: hash(step.arg(1)),
             ttl_ms: number("1h"),
         },
-        "first-keyring" => Operation::SetFirstKeyring(Keyring::new(certificate("first")), regent_state::record::RecoveryKey::new("first".to_owned())),
+        "first-keyring" => Operation::SetFirstKeyring(
+            Keyring::new(certificate("first")),
+            regent_state::record::RecoveryKey::new("first".to_owned()),
+        ),
         "rotate-keys" => Operation::RotateKeys {
             keyring: Some(Keyring {
                 generation,

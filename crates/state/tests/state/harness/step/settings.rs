@@ -1,0 +1,96 @@
+//! Parses the settings of templates and the choices for sessions.
+
+use regent_state::record::{
+    Choices, HostLostPolicy, Placement, Resources, RestartPolicy, SaveRules, Size, TemplateSettings, Writers,
+};
+
+use super::{Step, audience, labels};
+
+/// Parses a template, with `sizes=SIZE/SIZE` and `folders=NAME:GROUP,NAME:*`.
+pub(super) fn template(step: &Step<'_>) -> TemplateSettings {
+    let folders = labels(step.raw("folders"))
+        .into_iter()
+        .map(|(name, group)| match group.as_str() {
+            "*" => (name, Writers::All),
+            _ => (name, Writers::Groups([group].into())),
+        });
+    TemplateSettings {
+        idle_timeout: step.number("idle"),
+        restart: choices(step).restart,
+        exclusive: step.flag("exclusive"),
+        persistent_home: step.flag("persistent"),
+        allowed: audience(step).non_empty(),
+        has_parameters: step.flag("parameters"),
+        forbids_exec: step.flag("no-exec"),
+        cpu_request: step.number("request"),
+        stop_after: step.number("stop-after"),
+        max_duration: step.number("max"),
+        saves: step.flag("no-save").then(|| {
+            Box::new(SaveRules {
+                is_disabled: true,
+                ..SaveRules::default()
+            })
+        }),
+        queues: step.flag("queue"),
+        placement: placement(step),
+        sizes: step.text("sizes", "").split_terminator('/').map(size).collect(),
+        folders: folders.collect(),
+        ..TemplateSettings::default()
+    }
+}
+
+/// Parses a size such as `large,memory:2Gi,groups:lab`.
+fn size(text: &str) -> Size {
+    let line = text.replace(',', " ").replace(':', "=");
+    let step = Step::parse(&line);
+    Size {
+        name: step.word.to_owned(),
+        resources: resources(&step),
+        placement: placement(&step),
+        groups: audience(&step).groups,
+    }
+}
+
+pub(super) fn choices(step: &Step<'_>) -> Choices {
+    Choices {
+        persistent_home: step.flag("persistent").then_some(true),
+        home: step.raw("home").map(|name| name.parse().unwrap()),
+        size: step.raw("size").map(str::to_owned),
+        resources: resources(step),
+        idle_timeout: step.number("idle").map(Some),
+        max_duration: step.number("max"),
+        placement: placement(step),
+        restart: step.raw("restart").map(|policy| match policy {
+            "never" => RestartPolicy::Never,
+            "on-failure" => RestartPolicy::OnFailure,
+            "always" => RestartPolicy::Always,
+            other => panic!("unknown policy {other:?}"),
+        }),
+        max_restarts: step.number("max-restarts").map(|n| u32::try_from(n).unwrap()),
+        on_host_lost: step
+            .flag("replace")
+            .then_some(HostLostPolicy::Replace)
+            .or(step.flag("restore").then_some(HostLostPolicy::Restore)),
+        exclusive: step.flag("exclusive").then_some(true),
+        ..Choices::default()
+    }
+}
+
+pub(super) fn resources(step: &Step<'_>) -> Resources {
+    Resources {
+        cpu: step.number("cpu"),
+        cpu_request: step.number("request"),
+        memory: step.number("memory"),
+        gpu: step.number("gpu").map(|n| u16::try_from(n).unwrap()),
+        disk: step.number("disk"),
+    }
+}
+
+fn placement(step: &Step<'_>) -> Placement {
+    Placement {
+        platform: step.raw("platform").map(str::to_owned),
+        region: step.raw("region").map(str::to_owned),
+        labels: labels(step.raw("labels")),
+        ..Placement::default()
+    }
+}
