@@ -36,6 +36,7 @@ mod router;
 mod save_status;
 mod saved_files;
 mod session_timeline;
+mod session_update;
 mod session_usage;
 mod session_wait;
 mod sessions;

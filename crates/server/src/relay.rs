@@ -4,3 +4,4 @@ pub(crate) mod broker;
 pub(crate) mod clients;
 pub(crate) mod reasons;
 mod recent_accesses;
+pub(crate) mod usage;

@@ -177,7 +177,7 @@ impl Server {
         tasks.spawn(client_checks::run(app.clone(), stop.clone()).boxed());
         tasks.spawn(gateway::quorum_watch::run(app.clone(), stop.clone()).boxed());
         tasks.spawn(gateway::orphaned_connections::run(app.clone(), stop.clone()).boxed());
-        tasks.spawn(timers::run(cluster.clone(), leader_service, stop.clone()).boxed());
+        tasks.spawn(timers::run(app.clone(), cluster.clone(), leader_service, stop.clone()).boxed());
         tasks.spawn(timers::time::run(cluster.clone(), stop.clone()).boxed());
         let until_stopped =
             |task: BoxFuture<'static, ()>| tasks.spawn(stop.clone().run_until_cancelled_owned(task));

@@ -4,6 +4,7 @@
 //! the placement of queued sessions, and the removal of old records. Only the leader proposes them. Each operation is checked again when it is applied, so it is safe
 //! to derive them from a slightly older state.
 
+mod idle;
 mod manifests;
 mod mirrors;
 mod placement;
@@ -21,6 +22,8 @@ use regent_types::Revision;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use self::idle::IdleChecks;
+use crate::app::AppState;
 use crate::cluster::ClusterHandle;
 use crate::ids;
 use crate::leader::service::LeaderService;
@@ -38,17 +41,32 @@ const MAX_PROPOSALS_IN_FLIGHT: usize = 32;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs until `stop` is cancelled. Proposes operations only while this node leads.
-pub(crate) async fn run(cluster: ClusterHandle, leader: Arc<LeaderService>, stop: CancellationToken) {
+pub(crate) async fn run(
+    app: AppState,
+    cluster: ClusterHandle,
+    leader: Arc<LeaderService>,
+    stop: CancellationToken,
+) {
     let mut leadership = cluster.node().leadership();
     let mut applied = cluster.node().applied();
     let mut attempts = RecentAttempts::default();
     let mut outages = Outages::default();
+    let mut idle_checks = IdleChecks::default();
     loop {
         applied.mark_unchanged();
         let own = leadership.borrow_and_update().own;
         let mut sleep = MAX_INTERVAL;
         if let Some(own) = own {
-            let pass = reconcile(&cluster, &leader, own, &mut attempts, &mut outages).await;
+            let pass = reconcile(
+                &app,
+                &cluster,
+                &leader,
+                own,
+                &mut attempts,
+                &mut outages,
+                &mut idle_checks,
+            )
+            .await;
             sleep = pass.next_in.saturating_sub(pass.pause);
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -74,12 +92,16 @@ struct Pass {
 
 /// Proposes everything that is due.
 async fn reconcile(
+    app: &AppState,
     cluster: &ClusterHandle,
     leader: &LeaderService,
     leadership: Leadership,
     attempts: &mut RecentAttempts,
     outages: &mut Outages,
+    idle_checks: &mut IdleChecks,
 ) -> Pass {
+    // This comes first, so that the state and the activity include the result of each check that is gone.
+    idle_checks.remove_finished();
     let started = Instant::now();
     let node = cluster.node();
     let view = node.view();
@@ -91,7 +113,13 @@ async fn reconcile(
             next_in: MAX_INTERVAL,
         };
     };
-    let idle_since = |session: &_| view.state.cluster_time(activity.idle_since(session));
+    let idle_since = |session: &_| {
+        if idle_checks.admits(session) {
+            view.state.cluster_time(activity.idle_since(session))
+        } else {
+            now
+        }
+    };
     let is_outage = view.state.replacement_is_paused() || view.state.leases_frozen(now).is_some();
     let reachable_for = outages.time_since(is_outage, started).min(quorum_age);
     let due = view.state.due(
@@ -108,6 +136,7 @@ async fn reconcile(
     operations.extend(place_queued(&view, node.log_now(), attempts));
     operations.retain(|operation| attempts.record(operation));
     let needs_check = !operations.is_empty();
+    idle_checks.take_over(app, &mut operations);
     let pause = if needs_check {
         MIN_INTERVAL
     } else {

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use regent_state::record::{Capacity, CapacityFields, Quota, QuotaFields, Role};
+use regent_state::record::{self, Capacity, CapacityFields, Quota, QuotaFields, Role};
 use regent_types::duration::HumanDuration;
-use regent_types::session::Resources;
+use regent_types::session::{Placement, Resources};
 use regent_types::{agent, auth};
 use serde_json::Value;
 
@@ -92,31 +92,50 @@ pub(crate) fn span(field: &str, span: Option<HumanDuration>) -> Result<Option<u6
     }
 }
 
-/// Validates requested CPU and memory, which must not be zero.
-pub(crate) fn resources(field: &str, resources: &Resources) -> Result<(Option<u64>, Option<u64>)> {
-    let cpu = amount(
-        &format!("{field}.cpu"),
-        resources.cpu.map(|cpu| cpu.0),
-        1,
-        MAX_CPU,
-    )?;
-    let memory = amount(
-        &format!("{field}.memory"),
-        resources.memory.map(|memory| memory.0),
-        1,
-        MAX_MEMORY,
-    )?;
-    Ok((cpu, memory))
-}
-
-/// Validates a requested limit of disk space.
-pub(crate) fn disk(field: &str, resources: &Resources) -> Result<Option<u64>> {
-    let field = format!("{field}.disk");
+/// Validates the resources of a session. Only the number of GPUs may be zero.
+pub(crate) fn resources(field: &str, resources: &Resources) -> Result<record::Resources> {
+    let field = |key| format!("{field}.{key}");
     let disk = resources.disk.map(|disk| disk.0);
     if disk.is_some_and(|bytes| bytes < regent_state::limits::MIN_DISK) {
-        return Err(ApiError::field(field, "must be at least 1Mi"));
+        return Err(ApiError::field(field("disk"), "must be at least 1Mi"));
     }
-    amount(&field, disk, 0, MAX_MEMORY)
+    let gpu = resources.gpu.map(u16::try_from).transpose();
+    Ok(record::Resources {
+        cpu: amount(&field("cpu"), resources.cpu.map(|cpu| cpu.0), 1, MAX_CPU)?,
+        cpu_request: amount(
+            &field("cpuRequest"),
+            resources.cpu_request.map(|cpu| cpu.0),
+            1,
+            MAX_CPU,
+        )?,
+        memory: amount(
+            &field("memory"),
+            resources.memory.map(|memory| memory.0),
+            1,
+            MAX_MEMORY,
+        )?,
+        gpu: gpu.map_err(|_| ApiError::field(field("gpu"), "is too large"))?,
+        disk: amount(&field("disk"), disk, 0, MAX_MEMORY)?,
+    })
+}
+
+/// Validates the requirements for an agent.
+pub(crate) fn placement(field: &str, placement: &Placement) -> Result<record::Placement> {
+    labels(&format!("{field}.labels"), &placement.labels)?;
+    word(
+        &format!("{field}.platform"),
+        placement.platform.as_deref().unwrap_or_default(),
+    )?;
+    word(
+        &format!("{field}.region"),
+        placement.region.as_deref().unwrap_or_default(),
+    )?;
+    Ok(record::Placement {
+        platform: placement.platform.clone(),
+        region: placement.region.clone(),
+        labels: placement.labels.clone(),
+        ..record::Placement::default()
+    })
 }
 
 /// Validates the capacity of an agent, which may be zero.
@@ -130,6 +149,7 @@ pub(crate) fn capacity(capacity: &agent::Capacity) -> Result<Capacity> {
             0,
             MAX_MEMORY,
         )?,
+        gpu: capacity.gpu,
         optional: CapacityFields::default(),
     })
 }
@@ -163,6 +183,7 @@ pub(crate) fn quota(field: &str, quota: &auth::Quota) -> Result<Quota> {
             0,
             MAX_MEMORY,
         )?,
+        gpu: quota.gpu,
         optional: QuotaFields::default(),
     })
 }
@@ -239,13 +260,13 @@ mod tests {
             resources(
                 "resources",
                 &Resources {
-                    disk: None,
                     cpu: Some(Cpu(cpu)),
                     memory: Some(Memory(memory)),
+                    ..Resources::default()
                 },
             )
         };
-        assert_eq!(ask(1, 1).unwrap(), (Some(1), Some(1)));
+        assert_eq!(ask(1, 1).unwrap().cpu, Some(1));
         assert!(ask(0, 1).is_err() && ask(1, 0).is_err());
         assert!(ask(u64::MAX, 1).is_err() && ask(1, u64::MAX).is_err());
     }

@@ -106,6 +106,7 @@ impl FuzzCluster {
                 max_sessions: Some(10),
                 cpu: Some(8_000),
                 memory: None,
+                gpu: None,
                 optional: CapacityFields::default(),
             },
             labels: BTreeMap::new(),

@@ -65,8 +65,9 @@ fn start(
     home_id: HomeId,
 ) -> StartSession {
     let span = |ms: Option<u64>| ms.map(|ms| HumanDuration(ms).to_string()).unwrap_or_default();
-    let memory = Some(Memory(session.memory));
-    let cpu = Some(Cpu(session.cpu));
+    let options = &session.options;
+    let memory = Some(Memory(options.memory));
+    let cpu = Some(Cpu(options.cpu));
     // `http/templates.rs` has validated the manifest. Agents require an object here.
     let manifest = serde_json::from_str::<Map<String, Value>>(&session.manifest.text).unwrap_or_default();
     let create_home = command.payload == Payload::CreateHome(home_id);
@@ -82,6 +83,9 @@ fn start(
         template_manifest: manifest.into(),
         memory,
         cpu,
+        cpu_request: (options.cpu_request != options.cpu).then_some(Cpu(options.cpu_request)),
+        gpu: (options.gpu > 0).then_some(options.gpu.into()),
+        writable_folders: options.writable_folders.iter().cloned().collect(),
         disk: session.options.disk.map(Memory),
         automatic_restart: session.history().restarts_in_a_row > 0,
         home_id,
@@ -93,7 +97,7 @@ fn start(
         resources: Resources {
             memory,
             cpu,
-            disk: None,
+            ..Resources::default()
         },
         idle_timeout: span(session.options.idle_timeout),
         max_session_duration: span(session.options.max_duration),

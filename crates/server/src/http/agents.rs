@@ -96,10 +96,14 @@ pub(super) async fn register(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
     validate::word("platform", &body.platform)?;
     validate::word("region", &body.region)?;
     validate::labels("labels", &body.labels)?;
+    super::templates::check_count("folders", body.folders.len())?;
+    body.folders
+        .iter()
+        .try_for_each(|name| validate::word("folders", name))?;
     let operation = RegisterAgent {
         capacity: validate::capacity(&body.capacity)?,
         metadata: validate::json("metadata", &body.metadata)?,
-        capabilities: capabilities(body.capabilities.unwrap_or_default()),
+        capabilities: capabilities(body.capabilities.unwrap_or_default(), body.folders),
         optional: record::AgentFields::default(),
         id: body.agent_id,
         platform: body.platform,
@@ -420,6 +424,7 @@ pub(super) fn view(record: &record::Agent, state: &regent_state::State) -> api::
             max_sessions: record.capacity.max_sessions,
             cpu: record.capacity.cpu.map(Cpu),
             memory: record.capacity.memory.map(Memory),
+            gpu: record.capacity.gpu,
         },
         allocated: allocated(record.allocated),
         active_sessions: u32::try_from(active).unwrap_or(u32::MAX),
@@ -427,6 +432,7 @@ pub(super) fn view(record: &record::Agent, state: &regent_state::State) -> api::
             .is_draining()
             .then(|| super::save_status::drain(state, record)),
         labels: record.labels.clone(),
+        folders: record.capabilities.folders.iter().cloned().collect(),
         allowed_users,
         allowed_groups,
         metadata: stored_json::object(&record.metadata),
@@ -457,7 +463,7 @@ pub(super) fn isolation(record: &record::Agent) -> Option<api::Isolation> {
     })
 }
 
-fn capabilities(reported: api::Capabilities) -> record::Capabilities {
+fn capabilities(reported: api::Capabilities, folders: Vec<String>) -> record::Capabilities {
     let kind = |kind| match kind {
         api::TemplateKind::Command => Some(record::TemplateKind::Command),
         api::TemplateKind::Image => Some(record::TemplateKind::Image),
@@ -478,6 +484,7 @@ fn capabilities(reported: api::Capabilities) -> record::Capabilities {
         host_timeout: reported.host_timeout.map(HumanDuration::millis),
         home_storage: reported.home_storage,
         machine: reported.saves_on.map(regent_state::limits::cut),
+        folders: folders.into_iter().collect(),
         optional: record::CapabilityFields::default(),
     }
 }

@@ -64,9 +64,43 @@ impl Customization {
         self.name.as_ref()
     }
 
-    /// Returns the names of the chosen variables.
-    pub(super) fn variable_names(&self) -> Vec<String> {
-        self.env.iter().map(|variable| variable.name.clone()).collect()
+    /// Returns what the creator of a session has chosen, with other `parameters`. Drops those that the template no longer has.
+    pub(super) fn for_update(
+        session: &record::Session,
+        template: &Template,
+        mut parameters: BTreeMap<String, String>,
+    ) -> Result<Self> {
+        let own = &session.options.chosen.program;
+        let offered = parse(&template.manifest)?.spec.parameters;
+        let ManifestSpec {
+            base_image,
+            args,
+            mut env,
+            ..
+        } = parse(&session.manifest)?.spec;
+        for ManifestEnv { name, value } in &env {
+            if own.parameters.contains(name) && offered.iter().any(|parameter| parameter.name == *name) {
+                parameters.entry(name.clone()).or_insert_with(|| value.clone());
+            }
+        }
+        env.retain(|variable| own.env.contains(&variable.name));
+        Ok(Self {
+            name: None,
+            image: own.has_image.then_some(base_image),
+            args: own.has_args.then_some(args),
+            env,
+            parameters,
+        })
+    }
+
+    /// Returns the parts of the manifest that were chosen.
+    pub(super) fn own_program(&self) -> record::OwnProgram {
+        record::OwnProgram {
+            has_image: self.image.is_some(),
+            has_args: self.args.is_some(),
+            env: self.env.iter().map(|variable| variable.name.clone()).collect(),
+            parameters: self.parameters.keys().cloned().collect(),
+        }
     }
 
     /// Returns the changed manifest with the revision of its template, or `None` if the program is not changed.
@@ -101,9 +135,8 @@ impl Customization {
     }
 
     /// Returns the manifest of the template with the changes.
-    fn change(&self, request: &WriteRequest, template: &Template) -> Result<record::Manifest> {
-        let manifest = serde_json::from_str::<Manifest>(&template.manifest.text);
-        let mut manifest = manifest.map_err(|error| ApiError::internal(error.to_string()))?;
+    pub(super) fn change(&self, request: &WriteRequest, template: &Template) -> Result<record::Manifest> {
+        let mut manifest = parse(&template.manifest)?;
         let spec = &mut manifest.spec;
         for (field, switch, is_forbidden) in [
             ("image", "allowImage", self.image.is_some() && !spec.allow_image),
@@ -140,6 +173,10 @@ impl Customization {
         parameters::apply(spec, &self.parameters)?;
         stored(&manifest)
     }
+}
+
+fn parse(manifest: &record::Manifest) -> Result<Manifest> {
+    serde_json::from_str(&manifest.text).map_err(|error| ApiError::internal(error.to_string()))
 }
 
 /// Rejects an image that the caller must not read. Agents have private images, and credentials to pull more.

@@ -106,7 +106,7 @@ pub(super) fn drain(state: &State, agent: &Agent) -> DrainStatus {
         Some(format!("{}: {why}", name(&home.record)))
     };
     DrainStatus {
-        complete: agent.allocated.sessions == 0 && homes.is_empty(),
+        complete: agent.allocated.live() == 0 && homes.is_empty(),
         homes: homes.len(),
         unsaved_homes: state.unsaved_homes(&agent.id),
         details: homes.iter().filter_map(describe).take(MAX_NAMED).collect(),

@@ -152,7 +152,7 @@ fn by(text: String, event: &Event) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use regent_state::record::{Manifest, Needs, SessionFields, Tags};
+    use regent_state::record::{Manifest, Needs, Reservation, SessionFields, Tags};
     use regent_types::UserId;
 
     use super::*;
@@ -176,8 +176,7 @@ mod tests {
             id: regent_types::SessionId(user_id),
             started: Revision(1),
             home: regent_state::record::SessionHome::Released,
-            cpu: 0,
-            memory: 0,
+            reserved: Reservation::default(),
             tags: Tags::default(),
             options: Arc::default(),
             url: None,

@@ -10,24 +10,18 @@ use axum::response::Response;
 use regent_state::Permission;
 use regent_state::record::Session;
 use regent_types::observe::SessionUsage;
-use regent_types::stream::StreamTarget;
 use regent_types::{Code, SessionName};
-use tokio::io::AsyncReadExt as _;
 
 use super::event_limits::Streams;
 use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::ReadProblems;
 use crate::api::query::{Name, Query, Read};
 use crate::api::response;
-use crate::relay::broker::SessionTarget;
 use crate::relay::reasons::{agent_offline, describe};
+use crate::relay::usage;
 use crate::request::ReadRequest;
 
 static MEASUREMENTS: Streams = Streams::new("measurements in progress");
-/// Timeout for the result, which the agent sends together with its reply.
-const RESULT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of the result. It has fewer than 160 bytes.
-const MAX_RESULT_BYTES: u64 = 4 << 10;
 
 /// Measure a session
 ///
@@ -43,7 +37,7 @@ pub(super) async fn get(
 ) -> Result<Response> {
     let app = request.app();
     // The state is not kept during the measurement.
-    let (target, revision) = {
+    let (session, revision) = {
         let snapshot = request.view(read).await?;
         let session = find::<Session>(snapshot.state(), &name)?;
         snapshot.authorize(Permission::ReadSession(session))?;
@@ -55,19 +49,9 @@ pub(super) async fn get(
         if let Some(offline) = agent_offline(snapshot.state(), session, now, Duration::ZERO) {
             return Err(offline.into());
         }
-        let target = SessionTarget {
-            session: name,
-            start: session.start(),
-            target: StreamTarget::Usage,
-        };
-        (target, snapshot.revision())
+        (session.clone(), snapshot.revision())
     };
     let _permit = MEASUREMENTS.open(request.caller())?;
-    let mut stream = app.streams().open(&target).await?.take(MAX_RESULT_BYTES);
-    let mut result = Vec::new();
-    // An incomplete result is no valid JSON.
-    let _ = tokio::time::timeout(RESULT_TIMEOUT, stream.read_to_end(&mut result)).await;
-    let usage: SessionUsage = serde_json::from_slice(&result)
-        .map_err(|_| ApiError::new(Code::AgentUnreachable, "the agent sent no measurement; try again"))?;
+    let usage = usage::measure(app.streams(), &session).await?;
     Ok(response::json(StatusCode::OK, revision, &usage))
 }

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::operation::{CreateSession, PatchFields, PatchSession, RequestFields, SessionOperation};
-use regent_state::record::{self, Placement, PlacementFields, SessionOptions};
+use regent_state::record::{self, Choices};
 use regent_state::{
     ENDED_RETENTION_MS, Operation, Outcome, Permission, RecordKind, Rejection, SessionFilter, State,
 };
@@ -217,16 +217,7 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
         ));
     }
     validate::tags(&body.tags)?;
-    validate::labels("placement.labels", &body.placement.labels)?;
-    validate::word(
-        "placement.platform",
-        body.placement.platform.as_deref().unwrap_or_default(),
-    )?;
-    validate::word(
-        "placement.region",
-        body.placement.region.as_deref().unwrap_or_default(),
-    )?;
-    let (cpu, memory) = validate::resources("resources", &body.resources)?;
+    validate::word("size", body.size.as_deref().unwrap_or_default())?;
     let mut operation = CreateSession {
         name: match custom.name() {
             Some(name) => name.clone(),
@@ -235,30 +226,24 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
         command: ids::command_id(),
         user,
         template: body.template,
-        cpu,
-        memory,
         is_named: custom.name().is_some(),
         manifest: None,
         tags: body.tags.into(),
-        options: SessionOptions {
+        choices: Choices {
             persistent_home: body.persistent_home,
-            idle_timeout: validate::span("idleTimeout", body.idle_timeout)?,
+            home: body.home,
+            size: body.size,
+            resources: validate::resources("resources", &body.resources)?,
+            idle_timeout: validate::span("idleTimeout", body.idle_timeout)?.map(Some),
             max_duration: validate::span("maxSessionDuration", body.max_session_duration)?,
-            placement: Placement {
-                platform: body.placement.platform,
-                region: body.placement.region,
-                labels: body.placement.labels,
-                optional: PlacementFields::default(),
-            },
+            placement: validate::placement("placement", &body.placement)?,
             restart: body.restart.map(stored_restart),
             on_host_lost: body.on_host_lost.map(stored_on_host_lost),
-            home: body.home,
             exclusive: body.exclusive,
-            disk: validate::disk("resources", &body.resources)?,
-            own_env: custom.variable_names(),
-            ..SessionOptions::default()
+            program: custom.own_program(),
+            ..Choices::default()
         },
-        queue: body.when_full == WhenFull::Queue,
+        queue: body.when_full.map(|choice| choice == WhenFull::Queue),
     };
     await_confirmed_end(&request.app, &operation.name).await;
     for attempt in 0..ATTEMPTS {
@@ -376,6 +361,7 @@ pub(super) async fn delete(
 /// Restart a session
 ///
 /// Starts the program again, with the same name, address, settings and home. Also for sessions that have ended.
+/// With `update`, it gets its current template, and possibly another size.
 /// Answers 409 if the session was deleted or is changing its state, or if the agent with its files cannot run it.
 #[utoipa::path(post, path = "/api/v1/sessions/{name}/restart", tag = "sessions", operation_id = "restartSession",
     request_body = Option<api::RestartSession>,
@@ -391,18 +377,22 @@ pub(super) async fn restart(
     if body.empty_home && body.from_save {
         return Err(ApiError::field("fromSave", "cannot be combined with emptyHome"));
     }
+    await_confirmed_end(&request.app, &name.0).await;
+    if body.is_update() {
+        let done = super::session_update::propose(&request, action(name.0, query.0.id), body).await?;
+        return action_reply(&done);
+    }
     let restart = |mut action: SessionOperation| {
         action.empty_home = body.empty_home;
         action.from_save = body.from_save;
         Operation::RestartSession(action)
     };
-    await_confirmed_end(&request.app, &name.0).await;
     propose_action(name, query, request, restart).await
 }
 
 /// Hibernate a session
 ///
-/// The agent stops the running session asynchronously and keeps what it needs to wake it.
+/// The agent pauses or stops the running session asynchronously. Also cancels a wake that waits for room.
 #[utoipa::path(put, path = "/api/v1/sessions/{name}/hibernate", tag = "sessions", operation_id = "hibernateSession",
     params(("name" = SessionName, Path, description = "Session name"), Target),
     responses((status = 202, description = "The session is hibernating", body = api::SessionAction), WriteProblems))]
@@ -416,7 +406,8 @@ pub(super) async fn hibernate(
 
 /// Wake a session
 ///
-/// The agent starts the hibernated session asynchronously.
+/// The session continues asynchronously: on its own agent, or on another one if it is stopped and its home can follow. If
+/// there is no room, it waits as `waking`. Answers `quota_exceeded` if it does not fit into the quota.
 #[utoipa::path(put, path = "/api/v1/sessions/{name}/wake", tag = "sessions", operation_id = "wakeSession",
     params(("name" = SessionName, Path, description = "Session name"), Target),
     responses((status = 202, description = "The session is waking", body = api::SessionAction), WriteProblems))]
@@ -434,7 +425,11 @@ async fn propose_action(
     request: WriteRequest,
     operation: impl FnOnce(SessionOperation) -> Operation,
 ) -> Result<Response> {
-    let action = SessionOperation {
+    action_reply(&request.propose(operation(action(name, id))).await?)
+}
+
+fn action(name: SessionName, id: Option<SessionId>) -> SessionOperation {
+    SessionOperation {
         name,
         command: ids::command_id(),
         reason: String::new(),
@@ -443,8 +438,10 @@ async fn propose_action(
         empty_home: false,
         from_save: false,
         optional: RequestFields::default(),
-    };
-    let done = request.propose(operation(action)).await?;
+    }
+}
+
+fn action_reply(done: &Committed) -> Result<Response> {
     let Outcome::SessionAction { session, command } = &done.outcome else {
         return Err(done.unexpected());
     };
@@ -617,11 +614,14 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         agent_offline: false,
         program_runs: record.state.has_program(),
         isolation: None,
-        resources: api::Resources {
-            memory: Some(Memory(record.memory)),
-            cpu: Some(Cpu(record.cpu)),
-            disk: record.options.disk.map(Memory),
-        },
+        sleep: record.state.sleep().map(|sleep| match sleep {
+            record::Sleep::Paused => api::Sleep::Paused,
+            record::Sleep::Stopped => api::Sleep::Stopped,
+        }),
+        outdated: false,
+        size: record.options.size.clone(),
+        folders: folders(&record.options),
+        resources: resources(&record.options),
         persistent_home: record.options.has_persistent_home(),
         home: record.options.home.clone(),
         deleted: record.is_deleted,
@@ -631,6 +631,7 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
             record.drain_deadline.map(Time::from)
         },
         idle_timeout: record.options.idle_timeout.map(HumanDuration),
+        stop_after: record.options.stop_after.map(HumanDuration),
         max_session_duration: record.options.max_duration.map(HumanDuration),
         tags: record.tags.to_vec(),
         created_at: record.created_at.into(),
@@ -668,6 +669,24 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
     }
 }
 
+fn resources(options: &record::SessionOptions) -> api::Resources {
+    api::Resources {
+        memory: Some(Memory(options.memory)),
+        cpu: Some(Cpu(options.cpu)),
+        cpu_request: (options.cpu_request != options.cpu).then_some(Cpu(options.cpu_request)),
+        disk: options.disk.map(Memory),
+        gpu: (options.gpu > 0).then_some(options.gpu.into()),
+    }
+}
+
+fn folders(options: &record::SessionOptions) -> Vec<api::SessionFolder> {
+    let folder = |name: &String| api::SessionFolder {
+        name: name.clone(),
+        writable: options.writable_folders.contains(name),
+    };
+    options.placement.folders.iter().map(folder).collect()
+}
+
 /// Removes the texts of the owner, the program and the agent, which guests of a shared session do not need.
 fn for_guest(mut shown: api::Session) -> api::Session {
     shown.status.message.clear();
@@ -690,6 +709,7 @@ fn view_in(
     last_activity: Option<u64>,
 ) -> api::Session {
     let mut shown = view(record, last_activity);
+    shown.outdated = state.is_outdated(record);
     if let Some(output) = record.history().last_output
         && caller.may(state, Permission::UseSession(record))
     {
@@ -748,7 +768,17 @@ fn view_in(
         shown.reason.clear();
     }
     let files = files.filter(|note| !shown.reason.contains(note));
-    let can_continue = shown.agent_offline && !shown.exclusive && shown.saved_at.is_some();
+    let waits_for_offline_agent = match (&saves, record.state.sleep()) {
+        // With its last save, a stopped session needs nothing of its machine.
+        (Some(saves), Some(record::Sleep::Stopped)) => {
+            !saves.is_final()
+                && state
+                    .agent(&saves.writer)
+                    .is_some_and(|writer| !writer.is_online())
+        }
+        _ => shown.agent_offline,
+    };
+    let can_continue = waits_for_offline_agent && !shown.exclusive && shown.saved_at.is_some();
     let advice = can_continue.then(|| {
         format!(
             "`regent session restart {} --from-save` stops waiting, and uses its last save",
@@ -803,7 +833,7 @@ fn program(record: &record::Session) -> api::SessionProgram {
     // Validated when the template was created.
     let manifest = serde_json::from_str::<Manifest>(&record.manifest.text);
     let spec = manifest.map(|manifest| manifest.spec).unwrap_or_default();
-    let own = &record.options.own_env;
+    let own = &record.options.chosen.program.env;
     api::SessionProgram {
         image: spec.base_image,
         command: spec.command,

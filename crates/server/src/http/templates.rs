@@ -4,6 +4,7 @@
 //! that every stored manifest can be parsed.
 
 pub(super) mod parameters;
+mod room;
 mod warnings;
 
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use regent_state::operation::PutTemplate;
 use regent_state::record::{Audience, Timestamp};
 use regent_state::{Operation, Permission, RecordKind, Rejection, State, record};
 use regent_types::image::ImageReference;
-use regent_types::session::{HostLostPolicy, RestartPolicy};
+use regent_types::session::{HostLostPolicy, RestartPolicy, WhenFull};
 use regent_types::template::HealthCheck;
 use regent_types::template::{self as api, Manifest, Network};
 use regent_types::{Revision, TemplateName};
@@ -30,7 +31,7 @@ use crate::api::paging::{Keys, PageQuery};
 use crate::api::query::{Name, NoQuery, Query, Read};
 use crate::api::{response, validate};
 use crate::auth::caller::AuthenticatedCaller;
-use crate::request::{ReadRequest, WriteRequest};
+use crate::request::{ReadRequest, ReadView, WriteRequest};
 
 const API_VERSION: &str = "stream.space/v1alpha1";
 const KIND: &str = "Template";
@@ -89,7 +90,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
     let (records, total, next_cursor) = page.take(records, key);
     let templates = records
         .into_iter()
-        .filter_map(|template| view(template, snapshot.may(Permission::ReadTemplateSecrets)))
+        .filter_map(|template| view_for_caller(&snapshot, template))
         .collect();
     Ok(response::json(
         StatusCode::OK,
@@ -115,7 +116,7 @@ pub(super) async fn get(
 ) -> Result<Response> {
     let snapshot = request.view(read).await?;
     let record = find_usable(snapshot.state(), &snapshot.caller, &name)?;
-    let body = view(record, snapshot.may(Permission::ReadTemplateSecrets))
+    let body = view_for_caller(&snapshot, record)
         .ok_or_else(|| ApiError::internal("the stored manifest cannot be parsed"))?;
     Ok(response::record(
         StatusCode::OK,
@@ -198,17 +199,26 @@ async fn put_manifest(
     {
         return Err(ApiError::field("spec.stopTimeout", "must be between 1s and 1m"));
     }
-    let (cpu, memory) = validate::resources("spec.defaultResources", &spec.default_resources)?;
+    let resources = room::resources("spec.defaultResources", &spec.default_resources, DEFAULT_CPU)?;
+    let cpu = resources.cpu.unwrap_or(DEFAULT_CPU);
     let operation = PutTemplate {
         name: manifest.metadata.name.clone(),
         manifest: stored,
-        cpu: cpu.unwrap_or(DEFAULT_CPU),
-        memory: memory.unwrap_or(DEFAULT_MEMORY),
+        cpu,
+        memory: resources.memory.unwrap_or(DEFAULT_MEMORY),
         create_only,
         if_match,
         settings: record::TemplateSettings {
             has_parameters: !spec.parameters.is_empty(),
-            disk: validate::disk("spec.defaultResources", &spec.default_resources)?,
+            disk: resources.disk,
+            cpu_request: resources.cpu_request,
+            gpu: resources.gpu.unwrap_or_default(),
+            stop_after: validate::span("spec.stopAfter", spec.stop_after)?,
+            max_duration: validate::span("spec.maxSessionDuration", spec.max_session_duration)?,
+            queues: spec.when_full == Some(WhenFull::Queue),
+            placement: validate::placement("spec.placement", &spec.placement)?,
+            sizes: room::sizes(spec, cpu)?,
+            folders: room::folders(spec)?,
             persistent_home: spec.persistent_home == Some(true),
             idle_timeout: validate::span("spec.idleTimeout", spec.idle_timeout)?,
             restart: spec.restart.map(stored_restart),
@@ -242,7 +252,9 @@ async fn put_manifest(
         };
         return Ok(response::json(status, current.revision, &body(&template)?));
     }
-    let done = request.propose(Operation::PutTemplate(operation)).await?;
+    let done = request
+        .propose(Operation::PutTemplate(Box::new(operation)))
+        .await?;
     let template = done.record::<record::Template>()?;
     Ok(response::record(
         done.status(),
@@ -349,10 +361,10 @@ fn check(manifest: &Manifest) -> Result<()> {
         ));
     }
     check_count("spec.allowedNetworks", spec.allowed_networks.len())?;
-    if !spec.allowed_networks.is_empty() && spec.network.unwrap_or_default() != Network::Public {
+    if !spec.allowed_networks.is_empty() && matches!(spec.network, Some(Network::Outbound | Network::None)) {
         return Err(ApiError::field(
             "spec.allowedNetworks",
-            "has an effect only with `network: public`; remove one of the two",
+            "has an effect only with `network: public` or `restricted`; use `restricted` to allow nothing else",
         ));
     }
     check_count("spec.allowedImages", spec.allowed_images.len())?;
@@ -551,6 +563,31 @@ pub(super) fn check_text(field: &str, text: &str) -> Result<()> {
         ));
     }
     Ok(())
+}
+
+/// Converts a template without the secrets and the sizes that are not for the caller.
+fn view_for_caller(snapshot: &ReadView, record: &record::Template) -> Option<api::Template> {
+    let mut shown = view(record, snapshot.may(Permission::ReadTemplateSecrets))?;
+    if let Some(user) = snapshot
+        .caller
+        .user()
+        .ok()
+        .and_then(|name| snapshot.state().user(name))
+    {
+        let usable = || {
+            record
+                .settings
+                .sizes
+                .iter()
+                .filter(|size| regent_state::policy::may_use_size(user, &size.groups))
+        };
+        shown
+            .manifest
+            .spec
+            .sizes
+            .retain(|size| usable().any(|usable| usable.name == size.name));
+    }
+    Some(shown)
 }
 
 /// Converts a template. Returns `None` if the stored manifest cannot be parsed, which validation prevents.

@@ -276,6 +276,7 @@ fn view_quota(quota: record::Quota) -> api::Quota {
         cpu: quota.cpu.map(Cpu),
         memory: quota.memory.map(Memory),
         disk: quota.disk.map(Memory),
+        gpu: quota.gpu,
     }
 }
 
@@ -305,8 +306,10 @@ pub(super) fn names(audience: Option<&record::Audience>) -> (Vec<UserName>, Vec<
 pub(super) fn allocated(usage: record::Usage) -> AllocatedResources {
     AllocatedResources {
         sessions: usage.sessions,
+        stopped: usage.stopped,
         cpu: Cpu(usage.cpu),
         memory: Memory(usage.memory),
+        gpu: usage.gpu,
         disk: None,
     }
 }

@@ -42,7 +42,7 @@ pub(super) fn find(state: &State, now: u64) -> Vec<Finding> {
 }
 
 fn offline(state: &State, agent: &Agent) -> Option<Finding> {
-    let is_expected = agent.allocated.sessions > 0 || agent.is_in_service();
+    let is_expected = agent.allocated.live() > 0 || agent.is_in_service();
     if agent.is_online() || !is_expected {
         return None;
     }
@@ -56,7 +56,7 @@ fn offline(state: &State, agent: &Agent) -> Option<Finding> {
         agent.id,
         Time::from(agent.offline_since)
     );
-    if let count @ 1.. = agent.allocated.sessions {
+    if let count @ 1.. = agent.allocated.live() {
         let live = state
             .sessions_of_agent(&agent.id)
             .filter(|session| !session.state.is_final());

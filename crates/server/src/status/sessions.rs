@@ -16,11 +16,16 @@ const LONG_WAIT_MS: u64 = 5 * 60_000;
 pub(super) fn find(state: &State, now: u64) -> Vec<Finding> {
     let has_waited = |since: record::Timestamp| since.0.saturating_add(LONG_WAIT_MS) <= now;
     let mut found = waiting(state, ProblemCode::SessionWithoutAgent, |session| {
-        session.generation > 0
+        session.generation > 0 && session.state.sleep().is_none()
     });
-    found.extend(waiting(state, ProblemCode::SessionQueued, |session| {
-        session.generation == 0 && has_waited(session.created_at)
-    }));
+    found.extend(waiting(
+        state,
+        ProblemCode::SessionQueued,
+        |session| match session.state.sleep() {
+            Some(_) => has_waited(session.updated_at),
+            None => session.generation == 0 && has_waited(session.created_at),
+        },
+    ));
 
     let starting = in_state(state, SessionState::Starting).chain(in_state(state, SessionState::Waking));
     for session in starting
@@ -79,9 +84,14 @@ fn waiting(state: &State, code: ProblemCode, is_selected: impl Fn(&Session) -> b
         };
         let reason = current.as_deref().unwrap_or(&session.reason);
         let previous = session.host_grant().and_then(|grant| state.agent(&grant.agent));
+        let fault = if session.state.sleep().is_some() {
+            "cannot wake"
+        } else {
+            "has no agent"
+        };
         found.push(Finding {
             is_announced: previous.is_some_and(|agent| agent.is_shutting_down),
-            ..finding(code, session, &format!("has no agent: {reason}"))
+            ..finding(code, session, &format!("{fault}: {reason}"))
         });
     }
     found

@@ -71,10 +71,11 @@ pub(crate) async fn read(
         previous: query.previous,
     };
     if session.agent.is_none() {
-        return Err(ApiError::new(
-            Code::LogNotFound,
-            format!("session {name} has not started yet"),
-        ));
+        let detail = match session.state.sleep() {
+            Some(_) => format!("session {name} is stopped, and has no log until it wakes"),
+            None => format!("session {name} has not started yet"),
+        };
+        return Err(ApiError::new(Code::LogNotFound, detail));
     }
     let client = admit(&app, &caller, &session, SessionAccess::Log).await?;
     let target = SessionTarget {

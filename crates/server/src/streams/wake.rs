@@ -94,6 +94,11 @@ pub(crate) async fn wake(app: &AppState, caller: &AuthenticatedCaller, session: 
         Err(rejection) => match ApiError::from(rejection) {
             // Another visit woke the session at the same time.
             error if matches!(error.code(), Code::Changed | Code::WrongState) => Ok(()),
+            // The detail names the other sessions of the owner.
+            error if is_guest && error.code() == Code::QuotaExceeded => Err(ApiError::new(
+                Code::QuotaExceeded,
+                "the session cannot wake, because its owner's quota is used up",
+            )),
             error => Err(error),
         },
     }
@@ -138,7 +143,10 @@ pub(super) async fn wait_until_running(
             _ => {}
         }
         let now = app.node().cluster_now();
-        if let Some(offline) = agent_offline(&app.node().view().state, &session, now, RECONNECT_TIMEOUT) {
+        // A stopped session may be able to wake on another agent.
+        if session.state.sleep() != Some(record::Sleep::Stopped)
+            && let Some(offline) = agent_offline(&app.node().view().state, &session, now, RECONNECT_TIMEOUT)
+        {
             return Err(offline.into());
         }
         wake(app, caller, &session).await?;

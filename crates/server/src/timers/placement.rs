@@ -89,7 +89,7 @@ mod tests {
         AgentConnected, CommandReport, CreateSession, CreateUser, InitCluster, RegisterAgent,
     };
     use regent_state::record::{
-        AgentFields, Capabilities, Capacity, Quota, Role, SessionOptions, UserFields, WaiterLocation,
+        AgentFields, Capabilities, Capacity, Choices, Quota, Role, UserFields, WaiterLocation,
     };
     use regent_types::{AgentId, ClusterId, NodeId, ReplicaName, TemplateName, TokenId, UserName};
 
@@ -145,24 +145,22 @@ mod tests {
     }
 
     fn queue(state: &mut State, user: &str, name: &str, region: Option<&str>) {
-        let mut options = SessionOptions {
-            idle_timeout: Some(60_000),
+        let mut choices = Choices {
+            idle_timeout: Some(Some(60_000)),
             max_duration: Some(3_600_000),
-            ..SessionOptions::default()
+            ..Choices::default()
         };
-        options.placement.region = region.map(str::to_owned);
+        choices.placement.region = region.map(str::to_owned);
         let create = CreateSession {
             name: SessionName::new(name).unwrap(),
             command: CommandId::new(format!("start-{name}")).unwrap(),
             user: UserName::new(user).unwrap(),
             template: TemplateName::new("demo").unwrap(),
-            cpu: None,
-            memory: None,
             tags: [].into(),
-            queue: true,
+            queue: Some(true),
             is_named: false,
             manifest: None,
-            options,
+            choices,
         };
         apply_as_admin(state, START, Operation::CreateSession(Box::new(create)));
     }

@@ -651,9 +651,7 @@ async fn idle_session_hibernates_and_long_session_ends() {
     let node = Node::single(NodeSettings::default()).await;
     node.register("a").await;
     let mut agent = node.agent("a").await;
-    let name = node
-        .create_session_with(json!({"idleTimeout": "1s", "maxSessionDuration": "4s"}))
-        .await;
+    let name = node.create_session_with(json!({"idleTimeout": "1s"})).await;
     assert_eq!(agent.work(json!({})).await["action"], "start_session");
     assert_eq!(agent.work(json!({})).await["action"], "hibernate_session");
     let asleep = node
@@ -665,6 +663,9 @@ async fn idle_session_hibernates_and_long_session_ends() {
         asleep["reason"].as_str().unwrap().contains("idle for 1s"),
         "{asleep}"
     );
+    node.patch(&format!("sessions/{name}"), json!({"maxSessionDuration": "1s"}))
+        .await
+        .ok(200);
     assert_eq!(agent.work(json!({})).await["action"], "stop_session");
     node.until(&format!("sessions/{name}"), "it is over", |s| {
         s["state"] == "terminated"

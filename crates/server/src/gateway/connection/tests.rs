@@ -69,6 +69,7 @@ impl World {
                 max_sessions: Some(10),
                 cpu: Some(8_000),
                 memory: None,
+                gpu: None,
                 optional: CapacityFields::default(),
             },
             labels: std::collections::BTreeMap::new(),

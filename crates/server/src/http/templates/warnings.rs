@@ -1,7 +1,7 @@
 //! Finds the parts of a manifest that have no effect, for all clients of the API.
 //!
 //! Manifests of StreamSpace and Kubernetes have keys that Regent does not know, so such keys only give a warning.
-//! Invariant: an unknown key that may be meant to protect sessions is an error.
+//! Invariant: an unknown key that may be meant to protect sessions, or to give them a volume or a device, is an error.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -13,7 +13,7 @@ use utoipa::{PartialSchema as _, ToSchema as _};
 use crate::api::error::{ApiError, Result};
 
 /// Keys that restrict a session or supply its secrets, here or in Kubernetes.
-const PROTECTIVE: [&str; 23] = [
+const PROTECTIVE: [&str; 26] = [
     "allowArgs",
     "allowEnv",
     "allowExec",
@@ -25,14 +25,17 @@ const PROTECTIVE: [&str; 23] = [
     "exclusive",
     "exec",
     "isolation",
+    "maxSessionDuration",
     "network",
     "nodeSelector",
+    "placement",
     "podTemplate",
     "readOnly",
     "readOnlyRootFilesystem",
     "runAsUser",
     "runtime",
     "security",
+    "sizes",
     "startAsRoot",
     "subPath",
     "users",
@@ -42,6 +45,10 @@ const PROTECTIVE: [&str; 23] = [
 const PROTECTIVE_PREFIXES: [&str; 8] = [
     "allow", "deny", "disable", "network", "runas", "runtime", "save", "security",
 ];
+/// Parts of keys that ask for a volume or a device.
+const EQUIPMENT: [&str; 6] = ["device", "folder", "gpu", "hostpath", "mount", "volume"];
+/// Names of GPUs in Kubernetes, which count as `gpu`.
+const GPU_RESOURCES: [&str; 2] = ["amd.com/gpu", "nvidia.com/gpu"];
 /// Fields of a pod without which a session would run in the wrong place, or lose files.
 const POD_FIELDS: [&str; 8] = [
     "affinity",
@@ -54,7 +61,13 @@ const POD_FIELDS: [&str; 8] = [
     "volumes",
 ];
 /// Objects in which any key may restrict a session.
-const STRICT_PATHS: [&str; 3] = ["spec.parameters", "spec.security", "spec.volumeMounts"];
+const STRICT_PATHS: [&str; 5] = [
+    "spec.folders",
+    "spec.parameters",
+    "spec.security",
+    "spec.sizes",
+    "spec.volumeMounts",
+];
 /// Maximum number of unknown keys, which bounds the work and the size of the response.
 const MAX_UNKNOWN_KEYS: usize = 100;
 /// Characters of an unknown key that are compared and reported.
@@ -117,26 +130,24 @@ fn check_keys(path: &str, value: &Value, schema: &Value, warnings: &mut Vec<Stri
                 "is a field of a pod; move it to spec.podTemplate.spec",
             ));
         }
+        let is_resource = known.contains_key("cpuRequest");
+        if is_resource && GPU_RESOURCES.contains(&key.as_str()) {
+            continue;
+        }
+        if is_resource && matches!(key.as_str(), "limits" | "requests") {
+            check_keys(&field, value, schema, warnings)?;
+            warnings.extend(replaced_amount(&field, &key, object));
+            continue;
+        }
+        if (is_resource && key.contains('/')) || asks_for_equipment(&key, value) {
+            return Err(ApiError::field(
+                field,
+                "is unknown, and sessions must not run without a volume or device; use `gpu` in the resources, `folders`, \
+                 `volumeMounts` or `podTemplate`",
+            ));
+        }
         let hint = match field.as_str() {
-            "spec.defaultResources.limits" | "spec.defaultResources.requests" => {
-                check_keys(&field, value, schema, warnings)?;
-                let is_replaced = |name: &str| {
-                    let sources = [
-                        object.get(name),
-                        object.get("limits").and_then(|limits| limits.get(name)),
-                    ];
-                    let used = sources.into_iter().flatten().next();
-                    used.zip(value.get(name)).is_some_and(|(used, own)| used != own)
-                };
-                if !is_replaced("cpu") && !is_replaced("memory") {
-                    continue;
-                }
-                "; a session reserves as much as it may use".to_owned()
-            }
             "spec.capabilities" => "; Linux capabilities belong in spec.security.capabilities".to_owned(),
-            _ if path.starts_with("spec.defaultResources") && key.contains('/') => {
-                "; request it in spec.podTemplate".to_owned()
-            }
             _ => closest(&key, known.keys().map(String::as_str))
                 .map_or_else(String::new, |known| format!("; did you mean `{known}`?")),
         };
@@ -158,6 +169,31 @@ fn check_keys(path: &str, value: &Value, schema: &Value, warnings: &mut Vec<Stri
         warnings.push(format!("{field} has no effect{hint}"));
     }
     Ok(())
+}
+
+/// Returns a warning if a value in the `limits` or `requests` of some resources gives way to another one.
+fn replaced_amount(field: &str, key: &str, resources: &Map<String, Value>) -> Option<String> {
+    let is_replaced = |name: &str| {
+        let used = resources.get(name).or_else(|| resources.get("limits")?.get(name));
+        used.zip(resources[key].get(name))
+            .is_some_and(|(used, own)| used != own)
+    };
+    if is_replaced("memory") {
+        return Some(format!(
+            "{field}.memory has no effect; a session reserves as much memory as it may use"
+        ));
+    }
+    (key == "limits" && is_replaced("cpu")).then(|| format!("{field}.cpu has no effect; `cpu` is the limit"))
+}
+
+/// Returns whether an unknown key, or a key inside its value, names a volume or a device.
+fn asks_for_equipment(key: &str, value: &Value) -> bool {
+    EQUIPMENT.iter().any(|part| simplified(key).contains(part))
+        || match value {
+            Value::Object(object) => object.iter().any(|(key, value)| asks_for_equipment(key, value)),
+            Value::Array(items) => items.iter().any(|item| asks_for_equipment("", item)),
+            _ => false,
+        }
 }
 
 /// Returns the schemas of the keys of an object, or `None` if it can have any key.
@@ -237,8 +273,8 @@ mod tests {
                 "spec.healthCheck.tcp.prot has no effect; did you mean `port`?",
             ),
             (
-                r#""defaultResources":{"limits":{"gpu/a":1}}"#,
-                "spec.defaultResources.limits.gpu/a has no effect; request it in spec.podTemplate",
+                r#""defaultResources":{"cpu":"1","limits":{"cpu":"2"}}"#,
+                "spec.defaultResources.limits.cpu has no effect; `cpu` is the limit",
             ),
         ] {
             assert_eq!(reviewed(more).unwrap().1, expected);
@@ -261,6 +297,8 @@ mod tests {
             r#""security":{"anything":1}"#,
             r#""runAsUser":1"#,
             r#""exclusiv":true"#,
+            r#""placment":{}"#,
+            r#""sizes":[{"name":"a","groups":["a"]}]"#,
             r#""access":[{"allowedUsers":["a"]}]"#,
             r#""vnc":{"network":"none"}"#,
             r#""volumeMounts":[{"name":"a","mountPath":"/a","readonly":true}]"#,
@@ -268,6 +306,40 @@ mod tests {
             r#""env":[{"name":"PASSWORD","valueFrom":{}}]"#,
         ] {
             assert!(reviewed(more).unwrap_err().contains("may protect"), "{more}");
+        }
+    }
+
+    #[test]
+    fn unknown_volume_or_device_is_an_error() {
+        for more in [
+            r#""gpus":1"#,
+            r#""devices":["/dev/dri"]"#,
+            r#""extraVolumes":[]"#,
+            r#""storage":[{"hostPath":"/data"}]"#,
+            r#""resources":{"limits":{"nvidia.com/gpu":1}}"#,
+            r#""defaultResources":{"limits":{"example.org/fpga":1}}"#,
+            r#""sizes":[{"name":"a","resources":{"gpus":1}}]"#,
+        ] {
+            assert!(reviewed(more).unwrap_err().contains("volume or device"), "{more}");
+        }
+    }
+
+    #[test]
+    fn gpus_and_cpu_requests_of_kubernetes_take_effect() {
+        for (resources, expected) in [
+            (r#"{"limits":{"nvidia.com/gpu":"1"}}"#, json!({ "gpu": 1 })),
+            (r#"{"amd.com/gpu":2}"#, json!({ "gpu": 2 })),
+            (
+                r#"{"requests":{"cpu":"100m"},"limits":{"cpu":"2"}}"#,
+                json!({ "cpu": "2", "cpuRequest": "100m" }),
+            ),
+        ] {
+            let more =
+                format!(r#""defaultResources":{resources},"sizes":[{{"name":"a","resources":{resources}}}]"#);
+            let (manifest, warning) = reviewed(&more).unwrap();
+            assert_eq!(json!(manifest.spec.default_resources), expected);
+            assert_eq!(json!(manifest.spec.sizes[0].resources), expected);
+            assert_eq!(warning, "");
         }
     }
 
@@ -288,7 +360,7 @@ mod tests {
             json!(manifest.spec.default_resources),
             json!({ "cpu": "1", "memory": "2Gi" })
         );
-        assert!(warning.starts_with("spec.defaultResources.requests has no effect"));
+        assert!(warning.starts_with("spec.defaultResources.requests.memory has no effect"));
         assert_eq!(
             reviewed(r#""defaultResources":{"requests":{"cpu":"1"}}"#)
                 .unwrap()

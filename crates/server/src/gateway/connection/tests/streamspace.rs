@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use regent_state::record::SessionOptions;
+use regent_state::record::Choices;
 
 use super::*;
 
@@ -86,16 +86,11 @@ fn starting(world: &mut World) -> Connection {
         command: CommandId::new("start").unwrap(),
         user: UserName::new("admin").unwrap(),
         template: regent_types::TemplateName::new("demo").unwrap(),
-        cpu: None,
-        memory: None,
         tags: [].into(),
-        queue: false,
+        queue: None,
         is_named: false,
         manifest: None,
-        options: SessionOptions {
-            placement: regent_state::record::Placement::default(),
-            ..SessionOptions::default()
-        },
+        choices: Choices::default(),
     };
     world
         .propose_as_admin(Operation::CreateSession(Box::new(create)))

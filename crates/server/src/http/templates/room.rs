@@ -1,0 +1,103 @@
+//! Validates what a template asks of its agents: resources, sizes and shared folders.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use regent_state::record::{self, Writers};
+use regent_types::Cpu;
+use regent_types::session::Resources;
+use regent_types::template::ManifestSpec;
+
+use super::{check_count, check_text, is_object_name};
+use crate::api::error::{ApiError, Result};
+use crate::api::validate;
+
+/// Validates the amounts of a template or a size. `default_cpu` is the limit if they have none.
+pub(super) fn resources(field: &str, resources: &Resources, default_cpu: u64) -> Result<record::Resources> {
+    let resources = validate::resources(field, resources)?;
+    let limit = resources.cpu.unwrap_or(default_cpu);
+    if resources.cpu_request > Some(limit) {
+        return Err(ApiError::field(
+            field,
+            format!("requests more CPU than its limit of {}", Cpu(limit)),
+        ));
+    }
+    Ok(resources)
+}
+
+pub(super) fn sizes(spec: &ManifestSpec, default_cpu: u64) -> Result<Vec<record::Size>> {
+    check_names("spec.sizes", spec.sizes.iter().map(|size| &size.name))?;
+    let mut sizes = Vec::new();
+    for (n, size) in spec.sizes.iter().enumerate() {
+        let field = |key| format!("spec.sizes[{n}].{key}");
+        sizes.push(record::Size {
+            name: size.name.clone(),
+            resources: resources(&field("resources"), &size.resources, default_cpu)?,
+            placement: validate::placement(&field("placement"), &size.placement)?,
+            groups: groups(&field("allowedGroups"), &size.allowed_groups)?,
+        });
+    }
+    Ok(sizes)
+}
+
+pub(super) fn folders(spec: &ManifestSpec) -> Result<BTreeMap<String, Writers>> {
+    check_names("spec.folders", spec.folders.iter().map(|folder| &folder.name))?;
+    let mut paths: Vec<_> = spec
+        .volume_mounts
+        .iter()
+        .map(|mount| Path::new(&mount.mount_path))
+        .collect();
+    let mut folders = BTreeMap::new();
+    for (n, folder) in spec.folders.iter().enumerate() {
+        let field = format!("spec.folders[{n}].mountPath");
+        check_text(&field, &folder.mount_path)?;
+        let parts = folder.mount_path.trim_end_matches('/').strip_prefix('/');
+        if parts.is_none_or(|parts| parts.split('/').any(|part| matches!(part, "" | "." | ".."))) {
+            return Err(ApiError::field(
+                field,
+                "must be an absolute path, such as /shared",
+            ));
+        }
+        // Users could put a link in the way of a mount inside another one.
+        let path = Path::new(&folder.mount_path);
+        if let Some(other) = paths
+            .iter()
+            .find(|other| path.starts_with(other) || other.starts_with(path))
+        {
+            return Err(ApiError::field(
+                field,
+                format!("overlaps the mount at {}", other.display()),
+            ));
+        }
+        paths.push(path);
+
+        let groups = groups(&format!("spec.folders[{n}].writers"), &folder.writers)?;
+        let writers = if groups.contains("*") {
+            Writers::All
+        } else {
+            Writers::Groups(groups)
+        };
+        folders.insert(folder.name.clone(), writers);
+    }
+    Ok(folders)
+}
+
+fn check_names<'a>(field: &str, names: impl ExactSizeIterator<Item = &'a String>) -> Result<()> {
+    check_count(field, names.len())?;
+    let mut seen = BTreeSet::new();
+    for (n, name) in names.enumerate() {
+        if !is_object_name(name) || !seen.insert(name) {
+            return Err(ApiError::field(
+                format!("{field}[{n}].name"),
+                "must be a unique name of letters, digits, `.`, `_` or `-`",
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn groups(field: &str, names: &[String]) -> Result<BTreeSet<String>> {
+    check_count(field, names.len())?;
+    names.iter().try_for_each(|name| validate::word(field, name))?;
+    Ok(names.iter().cloned().collect())
+}
