@@ -72,6 +72,8 @@ pub(crate) struct Backend {
     pub(crate) relays: Mutex<HashMap<String, RelaySlot>>,
     /// Locks by container id. A freeze holds one for writing.
     pub(crate) freezes: Mutex<HashMap<String, Weak<tokio::sync::RwLock<()>>>>,
+    /// Locked from the choice of GPUs until their container exists.
+    pub(crate) gpu_assignment: tokio::sync::Mutex<()>,
     /// Networks of starts in progress. Locked while networks are created or removed.
     pub(crate) network_reservations: tokio::sync::Mutex<Vec<Weak<str>>>,
 }
@@ -95,6 +97,7 @@ impl Backend {
             freezes: Mutex::default(),
             pulls: Mutex::default(),
             relays: Mutex::default(),
+            gpu_assignment: tokio::sync::Mutex::default(),
             network_reservations: tokio::sync::Mutex::default(),
         }
     }
@@ -205,6 +208,8 @@ pub(crate) struct EngineInfo {
     pub(crate) socket: Option<PathBuf>,
     /// Data folder of the engine, on its machine.
     pub(crate) root: PathBuf,
+    /// Number of processors. The engine rejects a higher limit.
+    pub(crate) cores: Option<u64>,
     /// Whether the engine logs to JSON files, which grow without bound unless a container sets a limit.
     pub(crate) logs_to_json_files: bool,
     /// Whether the engine has an init process that it can run in containers.

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use bollard::errors::Error;
 use bollard::models::{EndpointSettings, NetworkConnectRequest, NetworkDisconnectRequest};
 use ipnet::IpNet;
-use regent_linux::firewall::Rule;
+use regent_linux::firewall::{self, Rule};
 use regent_linux::watchdog::START_ERROR;
 use regent_runtime::RuntimeError;
 use regent_runtime::exec::{CANNOT_EXECUTE, NOT_FOUND};
@@ -43,6 +43,8 @@ const NO_NETWORK: &str = "none";
 /// Reserved address that every filter rejects. A packet to it fails with "permission denied" only once the container has
 /// both its filter and its network. Without a network, the error is "unreachable".
 const PROBE_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(240, 0, 0, 1));
+/// Address of the engine's name server in each container. It can forward queries from outside of the container's namespace.
+const ENGINE_NAME_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
 /// Timeout for the agent to connect a container.
 const GATE_TIMEOUT: Duration = Duration::from_mins(2);
 const GATE_INTERVAL: Duration = Duration::from_millis(10);
@@ -72,7 +74,11 @@ impl Backend {
     pub(crate) async fn start_connected(&self, id: &str) -> Result<(), Error> {
         let container = self.docker.inspect_container(id, None).await?;
         let is_filtered = names::record(&container).is_some_and(|record| record.allowed_networks.is_some());
+        let notes = names::record(&container)
+            .map(|record| record.notes)
+            .unwrap_or_default();
         if container.state.and_then(|state| state.running) != Some(true) {
+            self.check_folders(id, &notes.folders).await?;
             self.check_user_files(id).await?;
         }
         let host = container.host_config.unwrap_or_default();
@@ -121,7 +127,9 @@ impl Backend {
     /// Does steps 2 and 3. Skips a container that needs no filter, or whose networks do not match `started_by`.
     async fn filter_and_connect(&self, id: &str, started_by: StartedBy) -> Result<(), Error> {
         let container = self.docker.inspect_container(id, None).await?;
-        let allowed = names::record(&container).and_then(|record| record.allowed_networks);
+        let record = names::record(&container);
+        let is_restricted = record.as_ref().is_some_and(|record| record.is_restricted);
+        let allowed = record.and_then(|record| record.allowed_networks);
         let joined = container
             .network_settings
             .and_then(|settings| settings.networks)
@@ -140,10 +148,14 @@ impl Backend {
         }
 
         // Install the filter, and meanwhile list the tracked connections of the subnet.
-        let addresses = self.machine_addresses().await?;
         let subnet = self.ipv4_subnet(&network).await?;
+        let rules = if is_restricted {
+            restricted_rules(&allowed)
+        } else {
+            self.public_rules(allowed, self.machine_addresses().await?, subnet)
+        };
         let filter = Tool::Filter {
-            rules: self.filter_rules(allowed, addresses, subnet),
+            rules,
             connection_limit: self.options.connection_limit,
             subnet,
         };
@@ -197,7 +209,7 @@ impl Backend {
     }
 
     /// Returns the rules for a container in `subnet`. The first rule that matches a packet decides.
-    fn filter_rules(&self, allowed: Vec<Cidr>, addresses: MachineAddresses, subnet: Cidr) -> Vec<Rule> {
+    fn public_rules(&self, allowed: Vec<Cidr>, addresses: MachineAddresses, subnet: Cidr) -> Vec<Rule> {
         let mut rules = vec![Rule::Reject(PROBE_ADDRESS.into())];
         rules.extend(allowed.into_iter().map(Rule::Allow));
         // The engine forwards queries from within the namespace of the container.
@@ -299,9 +311,18 @@ impl Backend {
     }
 }
 
+fn restricted_rules(allowed: &[Cidr]) -> Vec<Rule> {
+    let mut rules = vec![
+        Rule::RejectLocal(ENGINE_NAME_SERVER.into()),
+        Rule::Reject(PROBE_ADDRESS.into()),
+    ];
+    rules.extend(firewall::allow_only(allowed));
+    rules
+}
+
 fn cannot_enforce(error: &Error) -> io::Error {
     io::Error::other(format!(
-        "cannot enforce `network: public`: {}; `network: outbound` in the template needs no filter",
+        "cannot enforce `network: public` or `restricted`: {}; `network: outbound` in the template needs no filter",
         message(error)
     ))
 }

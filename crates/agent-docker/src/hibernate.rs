@@ -121,8 +121,14 @@ impl Backend {
                 Err(error) if !is_conflict(&error) => return Err(failed()(error)),
                 _ => {}
             },
+            ContainerPhase::Hibernated if !names::gpus(&container.inspected).is_empty() => {
+                let state = "has given back its GPUs; restart it".to_owned();
+                return Err(wrong_state(session, "wake", state));
+            }
             ContainerPhase::Hibernated => {
-                self.start_connected(&container.id).await.map_err(failed())?;
+                Box::pin(self.start_connected(&container.id))
+                    .await
+                    .map_err(failed())?;
                 if let Err(error) = self.wait_until_ready(&container.id, READY_TIMEOUT).await {
                     tracing::warn!(%error, "failed to check readiness; the session runs");
                 }

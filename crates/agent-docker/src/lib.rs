@@ -11,6 +11,7 @@
 //! | `images`, `regent_image` | pull images; build an image and a volume from the agent's own executable |
 //! | `exclusive` | puts the watchdog between the init and the program of an exclusive session |
 //! | `gate`, `tools` | filter the network of a container before its program runs |
+//! | `gpus` | assigns free GPUs to containers |
 //! | `separation` | keeps the networks of users apart |
 //! | `relay` | program inside each container that connects the agent to its ports |
 //! | `cleaner` | program that empties a volume which the engine cannot remove |
@@ -49,8 +50,10 @@ mod exclusive;
 mod exec;
 mod exit_tracker;
 mod exits;
+mod folders;
 mod freeze;
 mod gate;
+mod gpus;
 mod helper_containers;
 mod hibernate;
 mod homes;

@@ -8,6 +8,7 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use bollard::models::{Mount, MountBindOptions, MountType, MountVolumeOptions};
+use regent_runtime::folders::check_mount_paths;
 use regent_runtime::{SessionRef, StartSpec};
 use regent_types::template::ManifestMount;
 
@@ -75,6 +76,19 @@ pub(crate) fn mounts(
             )?);
             volumes.push((name, files.clone()));
         }
+    }
+
+    let targets = mounts.iter().filter_map(|mount| mount.target.as_deref());
+    check_mount_paths(&spec.folders, targets.map(Path::new))?;
+    for folder in &spec.folders {
+        reject_sockets(Path::new(&folder.source), engine_socket, &folder.source)?;
+        mounts.push(mount(
+            MountType::BIND,
+            &folder.source,
+            &folder.mount_path,
+            !folder.is_writable,
+            &files,
+        )?);
     }
     Ok((volumes, mounts))
 }
@@ -149,13 +163,19 @@ fn resolve_bind(
     if !options.allowed_binds.iter().any(contains) {
         return Err(not_allowed());
     }
+    reject_sockets(&real, engine_socket, host)?;
+    real.into_os_string().into_string().map_err(|_| not_allowed())
+}
+
+/// Rejects a folder that gives access to an engine. `real` is the path `host` with its links resolved.
+fn reject_sockets(real: &Path, engine_socket: Option<&Path>, host: &str) -> Result<(), String> {
     let sockets = ENGINE_SOCKETS.iter().map(Path::new).chain(engine_socket);
     let overlaps = |socket: &Path| {
         let target = socket.canonicalize();
         [Some(socket), target.as_deref().ok()]
             .into_iter()
             .flatten()
-            .any(|socket| socket.starts_with(&real) || real.starts_with(socket))
+            .any(|socket| socket.starts_with(real) || real.starts_with(socket))
     };
     let is_socket = real.metadata().is_ok_and(|found| found.file_type().is_socket());
     if is_socket || sockets.into_iter().any(overlaps) {
@@ -163,5 +183,5 @@ fn resolve_bind(
             "host folder {host:?} cannot be mounted: it is or contains a socket of the container engine"
         ));
     }
-    real.into_os_string().into_string().map_err(|_| not_allowed())
+    Ok(())
 }

@@ -10,6 +10,7 @@ use bollard::models::ContainerInspectResponse;
 use regent_runtime::names::{MAX_LABEL, dns_label};
 use regent_runtime::{HibernateMode, HomeReport, SessionRef, StartId, StartNotes, StartSpec};
 use regent_types::cidr::Cidr;
+use regent_types::template::Network;
 use regent_types::{AgentId, ClusterId, FencingToken, HomeId, SessionName, UserName};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -21,6 +22,8 @@ pub(crate) const AGENT: &str = "regent.agent";
 pub(crate) const CLUSTER: &str = "regent.cluster";
 /// Label with the [`ContainerRecord`] as JSON.
 const RECORD: &str = "regent.record";
+/// Label with the GPUs of a container, separated by spaces.
+pub(crate) const GPUS: &str = "regent.gpus";
 /// Label with the [`VolumePurpose`].
 const VOLUME: &str = "regent.volume";
 /// Label of a home with its [`HomeReport`] as JSON.
@@ -46,6 +49,9 @@ pub(crate) struct ContainerRecord {
     pub(crate) is_exclusive: bool,
     /// Exceptions from the packet filter, or `None` if the container has no filter.
     pub(crate) allowed_networks: Option<Vec<Cidr>>,
+    /// Whether the filter also closes the internet and DNS.
+    #[serde(default)]
+    pub(crate) is_restricted: bool,
 }
 
 /// Session and start of a container, and the fencing token of its start. Read from its labels.
@@ -128,7 +134,11 @@ impl Scope {
     }
 
     /// Returns the name of the network that a user's sessions share. Those of a locked template have one of their own.
+    /// A restricted session is alone in its network, because a neighbour could forward its packets.
     pub(crate) fn network(&self, spec: &StartSpec) -> String {
+        if spec.network == Network::Restricted {
+            return format!("regent.restricted-{}-{}", spec.home.id, self.tag());
+        }
         let owner = dns_label(&spec.home_owner(), MAX_LABEL);
         // A DNS label has no dot, so this name cannot collide with the network of another owner.
         let template = spec
@@ -199,6 +209,8 @@ impl Scope {
             ("regent.user".to_owned(), spec.user.to_string()),
             ("regent.template".to_owned(), spec.template.to_string()),
             (RECORD.to_owned(), record),
+            // Otherwise the container would inherit this label from its image.
+            (GPUS.to_owned(), String::new()),
         ]);
         labels
     }
@@ -290,6 +302,13 @@ pub(crate) fn identity(labels: &HashMap<String, String>) -> Option<ContainerIden
 pub(crate) fn record(container: &ContainerInspectResponse) -> Option<ContainerRecord> {
     let labels = container.config.as_ref()?.labels.as_ref()?;
     serde_json::from_str(labels.get(RECORD)?).ok()
+}
+
+/// Reads the GPUs with which a container was created.
+pub(crate) fn gpus(container: &ContainerInspectResponse) -> Vec<&str> {
+    let config = container.config.as_ref();
+    let label = config.and_then(|config| config.labels.as_ref()?.get(GPUS));
+    label.map_or_else(Vec::new, |label| label.split_whitespace().collect())
 }
 
 /// Folder with the executable and its libraries in every container.

@@ -44,6 +44,8 @@ pub struct DockerOptions {
     pub allowed_capabilities: Vec<String>,
     /// Container runtimes that templates may request.
     pub allowed_runtimes: Vec<String>,
+    /// CDI names of the GPUs for sessions, without duplicates.
+    pub gpus: Vec<String>,
     /// When images are pulled.
     pub pull: PullPolicy,
     /// Time for which a pull may make no progress, or keep failing.
@@ -80,6 +82,7 @@ impl DockerOptions {
             allowed_binds: Vec::new(),
             allowed_capabilities: Vec::new(),
             allowed_runtimes: Vec::new(),
+            gpus: Vec::new(),
             pull: PullPolicy::Missing,
             wait: WaitTimes::default(),
             pull_timeout: Duration::from_secs(150),

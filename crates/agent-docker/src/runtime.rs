@@ -76,6 +76,7 @@ impl DockerRuntime {
         let mut engine_info = EngineInfo {
             socket: options.host.strip_prefix("unix://").map(PathBuf::from),
             root: info.docker_root_dir.unwrap_or_default().into(),
+            cores: info.ncpu.map(i64::unsigned_abs),
             logs_to_json_files: info.logging_driver.as_deref() == Some("json-file"),
             // The engine reports the commit "N/A" if it cannot run its init.
             has_init: info

@@ -11,6 +11,7 @@ use bollard::models::{
     ContainerCreateBody, EndpointSettings, HostConfig, HostConfigLogConfig, ImageConfig, Mount,
     NetworkingConfig, ResourcesUlimits, RestartPolicy, RestartPolicyNameEnum,
 };
+use regent_runtime::resources::cpu_shares;
 use regent_runtime::{HibernateMode, StartSpec, requested_capabilities, requested_user};
 use regent_types::cidr::Cidr;
 use regent_types::image::ImageReference;
@@ -71,9 +72,10 @@ pub(crate) fn plan(
         notes: spec.notes(),
         is_exclusive: spec.exclusive.is_some(),
         allowed_networks: needs_filter(spec).then(|| spec.allowed_networks.clone()),
+        is_restricted: spec.network == Network::Restricted,
     };
     let network = match spec.network {
-        Network::Public | Network::Outbound => scope.network(spec),
+        Network::Public | Network::Outbound | Network::Restricted => scope.network(spec),
         Network::None => "none".to_owned(),
     };
     let container = ContainerCreateBody {
@@ -103,7 +105,11 @@ pub(crate) fn plan(
 /// Returns whether any destination is closed to a session with a network. The networks of users have no IPv6.
 pub(crate) fn needs_filter(spec: &StartSpec) -> bool {
     let is_all = |network: &Cidr| network.0.addr().is_ipv4() && network.0.prefix_len() == 0;
-    spec.network == Network::Public && !spec.allowed_networks.iter().any(is_all)
+    match spec.network {
+        Network::Restricted => true,
+        Network::Public => !spec.allowed_networks.iter().any(is_all),
+        Network::Outbound | Network::None => false,
+    }
 }
 
 /// Rejects settings with which a session could get around its packet filter.
@@ -116,7 +122,7 @@ fn check_filter(engine: &EngineInfo, host: &HostConfig) -> Result<(), String> {
         .flatten()
         .find(|name| UNFILTERED_CAPABILITIES.contains(&name.as_str()));
     runtime.or(capability).map_or(Ok(()), |name| {
-        Err(format!("`network: public`, the default, cannot be enforced with {name}; set `network: none` or `network: outbound` in the template"))
+        Err(format!("`network: public`, the default, and `restricted` cannot be enforced with {name}; set `network: none` or `network: outbound` in the template"))
     })
 }
 
@@ -176,9 +182,11 @@ fn host_config(
         runtime: runtime(options, security.runtime.as_ref())?,
         mounts: Some(mounts),
         volumes_from: Some(vec![format!("{}:ro", regent.holder)]),
+        cpu_shares: spec.reserved_cpu_milli().map(|milli| signed(cpu_shares(milli))),
         // The engine rejects less than a hundredth of a processor.
         nano_cpus: spec
             .cpu_milli
+            .map(|milli| engine_info.cores.map_or(milli, |cores| milli.min(cores * 1000)))
             .map(|milli| i64::try_from(milli.max(10).saturating_mul(1_000_000)).unwrap_or(i64::MAX)),
         memory,
         // The same value as `memory` disables swap. Otherwise the session could use more than its limit.
@@ -287,6 +295,9 @@ mod tests {
                 ("REGENT_AGENT".to_owned(), "spoofed".to_owned()),
             ]),
             cpu_milli: Some(250),
+            cpu_request_milli: None,
+            gpus: 0,
+            folders: Vec::new(),
             memory_bytes: Some(64 << 20),
             generation: 1,
             home: regent_runtime::HomeSpec {
@@ -324,6 +335,7 @@ mod tests {
 
     fn planned(options: &DockerOptions, spec: &StartSpec) -> Result<ContainerPlan, String> {
         let engine_info = EngineInfo {
+            cores: None,
             default_runtime: None,
             root: "/var/lib/docker".into(),
             socket: Some("/run/docker.sock".into()),

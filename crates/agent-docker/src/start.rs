@@ -19,6 +19,7 @@ use crate::containers::{ContainerPhase, SessionContainer};
 use crate::error::{engine_error, is_conflict, is_missing, message, status};
 use crate::exclusive::add_watchdog;
 use crate::gate;
+use crate::gpus;
 use crate::names::{self, ContainerIdentity, REGENT_PATH, Scope, VolumePurpose};
 use crate::spec::{self, ContainerPlan};
 use crate::stop::reject_stale_start;
@@ -115,6 +116,9 @@ impl Backend {
             }
         };
 
+        let checked = self.check_folder_sources(&spec.folders).await;
+        checked.map_err(|reason| start_failed(spec, reason))?;
+
         let regent = self.ensure_regent_image(scope).await.map_err(|error| {
             start_failed(
                 spec,
@@ -145,8 +149,9 @@ impl Backend {
             host.ulimits = Some(spec::ulimits(spec, *limits));
             host.init = Some(needs_init);
         }
-        self.wrap_program(&mut plan.container, spec, image, &regent)
+        self.adapt_to_image(&mut plan.container, spec, image, &regent)
             .await?;
+        let _gpu_assignment = self.assign_gpus(scope, spec, &mut plan.container).await?;
 
         // Another leader may have taken over during the pull. It uses the same volume names, so `roll_back` also checks
         // the fence before it removes anything.
@@ -158,8 +163,9 @@ impl Backend {
         created
     }
 
-    /// Puts the watchdog in front of the program, and the gate in front of both, as far as the session needs them.
-    async fn wrap_program(
+    /// Disables variables that choose devices. Puts the watchdog in front of the program, and the gate in front of both, as far as
+    /// the session needs them.
+    async fn adapt_to_image(
         &self,
         container: &mut ContainerCreateBody,
         spec: &StartSpec,
@@ -172,6 +178,7 @@ impl Backend {
             .await;
         let inspected = inspected.map_err(|error| start_failed(spec, message(&error)))?;
         let defaults = inspected.config.unwrap_or_default();
+        gpus::disable_device_variables(container, &defaults);
 
         let bad_spec = |reason| invalid_spec(spec, reason);
         if let Some(exclusive) = spec.exclusive {
@@ -201,7 +208,9 @@ impl Backend {
         mut plan: ContainerPlan,
     ) -> Result<Option<String>, RuntimeError> {
         let _reservation = match spec.network {
-            Network::Public | Network::Outbound => Some(self.reserve_network(scope, spec).await?),
+            Network::Public | Network::Outbound | Network::Restricted => {
+                Some(self.reserve_network(scope, spec).await?)
+            }
             Network::None => None,
         };
 
@@ -249,6 +258,11 @@ impl Backend {
         spec: &StartSpec,
         id: &str,
     ) -> Result<Observed, RuntimeError> {
+        if spec.gpus > 0 && self.has_gpu_conflict(scope, id).await? {
+            self.roll_back(scope, &spec.session_ref(), Some(id)).await;
+            return Err(gpus::no_free_gpu());
+        }
+
         let identity = ContainerIdentity {
             session: spec.session.clone(),
             start_id: spec.start_id,

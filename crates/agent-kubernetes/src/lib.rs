@@ -51,6 +51,7 @@ mod backend;
 mod exec;
 mod fence;
 mod fenced_write;
+mod folders;
 mod forward;
 mod hibernate;
 mod homes;

@@ -8,6 +8,7 @@ use regent_types::Memory;
 use regent_types::template::Network;
 use serde_json::{Value, json};
 
+use crate::folders;
 use crate::names::{self, Labels, Scope, annotation, label};
 use crate::options::KubernetesOptions;
 use crate::pod_spec::{self, Port};
@@ -64,6 +65,7 @@ impl SessionManifests {
             "spec": pod_spec::pod(options, spec, &ports)?,
         });
         let mut pod = pod_template::apply(options, spec, &pod)?;
+        folders::attach(&mut pod, &spec.folders)?;
         pod_spec::attach(&mut pod, &scope.home(spec.home.id), &variables);
 
         let mut stateful_set_annotations = annotations.clone();
@@ -169,11 +171,15 @@ fn with_owner(object: &Value, owner: &SessionRecord) -> Value {
 /// Adds the labels by which network policies select a pod.
 fn pod_labels(scope: &Scope, spec: &StartSpec, session_labels: &Labels) -> Labels {
     let mut labels = session_labels.clone();
-    labels.extend(scope.user_labels(&spec.user, spec.user_id));
+    // The owner's other sessions accept pods with these labels, and their addresses may be in an allowed network.
+    if spec.network != Network::Restricted {
+        labels.extend(scope.user_labels(&spec.user, spec.user_id));
+    }
     labels.extend(match spec.network {
         Network::Public => Some((label::NETWORK, label::PUBLIC_NETWORK.to_owned())),
         Network::Outbound => None,
-        Network::None => Some((label::NETWORK, label::NO_NETWORK.to_owned())),
+        // The policy of a restricted session adds its allowed networks.
+        Network::None | Network::Restricted => Some((label::NETWORK, label::NO_NETWORK.to_owned())),
     });
     labels
 }

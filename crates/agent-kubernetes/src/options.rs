@@ -38,6 +38,8 @@ pub struct KubernetesOptions {
     pub allowed_capabilities: Vec<String>,
     /// Runtime classes that templates may request, such as `gvisor`.
     pub allowed_runtimes: Vec<String>,
+    /// Extended resource that pods request for their GPUs.
+    pub gpu_resource: String,
     /// Times for which one call waits for a slow start.
     pub wait: WaitTimes,
 }
@@ -59,6 +61,7 @@ impl KubernetesOptions {
             permissions: Vec::new(),
             allowed_capabilities: Vec::new(),
             allowed_runtimes: Vec::new(),
+            gpu_resource: "nvidia.com/gpu".to_owned(),
             wait: WaitTimes::default(),
         }
     }

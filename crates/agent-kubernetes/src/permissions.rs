@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn host_network_cannot_undo_a_restricted_network() {
-        for network in [Network::Public, Network::None] {
+        for network in [Network::Public, Network::Restricted, Network::None] {
             start("host-namespaces", "hostNetwork: true", network).unwrap_err();
         }
     }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use regent_runtime::StartSpec;
 use regent_runtime::names::{MAX_LABEL, dns_label};
+use regent_runtime::resources::{NO_GPUS, adds_devices};
 use serde_json::{Value, json};
 
 use crate::merge::{self, containers_mut, items_mut};
@@ -98,7 +99,7 @@ pub(crate) fn pod(options: &KubernetesOptions, spec: &StartSpec, ports: &[Port])
         "ports": ports.iter().map(Port::to_container_port).collect::<Vec<_>>(),
         "volumeMounts": mounts,
         "securityContext": security::session_context(options, &spec.container.security)?,
-        "resources": resources(spec),
+        "resources": resources(options, spec),
     });
     if !spec.command.is_empty() {
         container["command"] = json!([escape(&spec.command)]);
@@ -141,16 +142,23 @@ pub(crate) fn attach(pod: &mut Value, claim: &str, variables: &str) {
     }
 }
 
-/// Returns equal requests and limits, so that a session's resources do not depend on the load of its node.
-fn resources(spec: &StartSpec) -> Value {
-    let mut amounts = BTreeMap::new();
+/// Returns the limits and requests of the container. They differ only in the CPU.
+fn resources(options: &KubernetesOptions, spec: &StartSpec) -> Value {
+    let mut limits = BTreeMap::new();
     if let Some(milli) = spec.cpu_milli {
-        amounts.insert("cpu", format!("{milli}m"));
+        limits.insert("cpu", format!("{milli}m"));
     }
     if let Some(bytes) = spec.memory_bytes {
-        amounts.insert("memory", bytes.to_string());
+        limits.insert("memory", bytes.to_string());
     }
-    json!({ "limits": amounts, "requests": amounts })
+    if spec.gpus > 0 {
+        limits.insert(options.gpu_resource.as_str(), spec.gpus.to_string());
+    }
+    let mut requests = limits.clone();
+    if let Some(milli) = spec.reserved_cpu_milli() {
+        requests.insert("cpu", format!("{milli}m"));
+    }
+    json!({ "limits": limits, "requests": requests })
 }
 
 /// Returns the content of the session's Secret. Regent's own variables are in the pod, and take precedence.
@@ -168,6 +176,11 @@ pub(crate) fn variables(
         ));
     }
     let mut variables = spec.env.clone();
+    variables.retain(|name, _| !adds_devices(name));
+    // Override the value of the image. With GPUs, the device plugin does that, and this value would replace its choice.
+    if spec.gpus == 0 {
+        variables.insert(NO_GPUS.0.to_owned(), NO_GPUS.1.to_owned());
+    }
     let home = spec.container.home_path(&options.home_path);
     variables
         .entry("HOME".to_owned())
@@ -188,6 +201,9 @@ fn volumes(options: &KubernetesOptions, spec: &StartSpec) -> Result<(Vec<Value>,
     let mut mounts = vec![json!({ "name": HOME_VOLUME, "mountPath": home })];
     let mut paths = BTreeSet::from([home]);
     let mut names = BTreeSet::new();
+    if spec.container.mounts.len() - spec.container.other_mounts().count() > 1 {
+        return Err("the template mounts the home folder more than once".to_owned());
+    }
     for mount in spec.container.other_mounts() {
         if let Some(path) = &mount.host_path {
             return Err(format!(
@@ -291,8 +307,19 @@ mod tests {
         assert!(pod_of(&spec).unwrap_err().contains("/etc"));
         spec.container.mounts[1] = mount("twice", "/home/user");
         pod_of(&spec).unwrap_err();
+        spec.container.mounts[1] = mount("home", "/second");
+        pod_of(&spec).unwrap_err();
         spec.container.mounts[1] = mount("relative", "cache");
         pod_of(&spec).unwrap_err();
+    }
+
+    #[test]
+    fn variables_cannot_choose_gpus() {
+        let mut spec = spec();
+        spec.env.insert(NO_GPUS.0.to_owned(), "all".to_owned());
+        assert_eq!(variables(&options(), &spec).unwrap()[NO_GPUS.0], "void");
+        spec.gpus = 1;
+        assert_eq!(variables(&options(), &spec).unwrap().get(NO_GPUS.0), None);
     }
 
     #[test]

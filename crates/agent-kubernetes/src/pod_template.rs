@@ -3,6 +3,7 @@
 //! Invariant: a patch changes nothing that Regent relies on, and the resulting pod has only what the agent's settings permit. The
 //! first is checked here, the second in `permissions` and `security`. Malformed values are left for the API server to reject.
 
+use std::collections::BTreeSet;
 use std::path::{Component, Path};
 
 use regent_runtime::{StartSpec, requested_user};
@@ -49,6 +50,7 @@ pub(crate) fn apply(options: &KubernetesOptions, spec: &StartSpec, base: &Value)
         pod["spec"]["runtimeClassName"] = runtime.as_str().into();
     }
     patch(&mut pod, &spec.container.pod_template)?;
+    check_gpus(options, base, &pod)?;
 
     // Added containers are as confined as that of the session, unless the patch says otherwise.
     for container in containers_mut(&mut pod).filter(|container| container["name"] != CONTAINER) {
@@ -81,7 +83,32 @@ pub(crate) fn check_settings(options: &KubernetesOptions) -> Result<(), String> 
         "containers": [{ "name": CONTAINER, "volumeMounts": [{ "name": HOME_VOLUME }] }],
     } });
     patch(&mut pod, &options.pod_template)?;
+    check_gpus(options, &Value::Null, &pod)?;
     permissions::check(&options.permissions, &pod)
+}
+
+/// Rejects a change of the GPUs in any container, because quotas and placement count those of the session.
+fn check_gpus(options: &KubernetesOptions, before: &Value, after: &Value) -> Result<(), String> {
+    let is_gpu = |name: &str| {
+        name == options.gpu_resource || name.starts_with("nvidia.com/") || name.starts_with("amd.com/")
+    };
+    let gpus = |pod: &Value| {
+        let mut found = BTreeSet::new();
+        for container in merge::containers(pod) {
+            for (list, amounts) in fields(&container["resources"]) {
+                for (name, count) in fields(amounts).filter(|(name, _)| is_gpu(name)) {
+                    found.insert(format!("{name}: {count} in the {list} of {}", container["name"]));
+                }
+            }
+        }
+        found
+    };
+    match gpus(before).symmetric_difference(&gpus(after)).next() {
+        Some(change) => Err(format!(
+            "podTemplate cannot change GPUs ({change}); use `defaultResources.gpu` of the template"
+        )),
+        None => Ok(()),
+    }
 }
 
 /// Applies one patch, unless it changes a part that Regent relies on.
@@ -238,6 +265,25 @@ mod tests {
         ] {
             let error = pod(&options(), &patched(patch)).unwrap_err();
             assert!(error.starts_with("podTemplate cannot"), "{patch}: {error}");
+        }
+    }
+
+    #[test]
+    fn patch_cannot_change_the_gpus() {
+        let agent = KubernetesOptions {
+            gpu_resource: "example.org/gpu".to_owned(),
+            ..options()
+        };
+        for patch in [
+            "spec: {containers: [{name: session, resources: {limits: {example.org/gpu: 2}}}]}",
+            "spec: {containers: [{name: session, resources: {limits: {example.org/gpu: null}}}]}",
+            "spec: {containers: [{name: session, resources: {limits: {nvidia.com/mig-1g.5gb: 1}}}]}",
+            "spec: {initContainers: [{name: other, resources: {limits: {example.org/gpu: '1'}}}]}",
+        ] {
+            let mut spec = patched(patch);
+            spec.gpus = 1;
+            let error = pod(&agent, &spec).unwrap_err();
+            assert!(error.contains("cannot change GPUs"), "{patch}: {error}");
         }
     }
 

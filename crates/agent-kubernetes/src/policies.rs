@@ -77,12 +77,13 @@ fn shared(scope: &Scope) -> [(String, Value); 3] {
 
 /// Returns the policy that opens the pods of a session to the pods of its user, and to its allowed networks.
 pub(crate) fn allow(metadata: &Value, start: &StartSpec, session: &Labels, user: &Labels) -> Option<Value> {
-    let user = (!start.is_locked).then(|| json!({ "podSelector": { "matchLabels": user } }));
+    let is_alone = start.is_locked || start.network == Network::Restricted;
+    let user = (!is_alone).then(|| json!({ "podSelector": { "matchLabels": user } }));
     // One rule for each peer, because a rule with an empty list of peers would allow all.
     let ingress: Value = user.iter().map(|peer| json!({ "from": [peer] })).collect();
     let mut spec =
         json!({ "podSelector": { "matchLabels": session }, "policyTypes": ["Ingress"], "ingress": ingress });
-    if start.network == Network::Public {
+    if matches!(start.network, Network::Public | Network::Restricted) {
         let networks = start
             .allowed_networks
             .iter()

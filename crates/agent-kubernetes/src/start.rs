@@ -44,6 +44,7 @@ impl Backend {
                 });
             }
         };
+        self.require_folders(&spec.session, &spec.folders).await?;
         self.ensure_home(spec).await?;
         self.mark_started_here(&session.session, session.start_id);
         let started = Box::pin(self.start_manifests(&manifests, &session)).await;

@@ -47,6 +47,9 @@ pub(crate) fn spec() -> StartSpec {
         args: Vec::new(),
         env: BTreeMap::new(),
         cpu_milli: Some(250),
+        cpu_request_milli: None,
+        gpus: 0,
+        folders: Vec::new(),
         memory_bytes: Some(64 << 20),
         generation: 1,
         home: regent_runtime::HomeSpec {

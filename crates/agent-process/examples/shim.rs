@@ -71,6 +71,9 @@ async fn lifeline(data: &str, session: &str, script: &str) -> anyhow::Result<Exi
         args: vec!["-c".to_owned(), script.to_owned()],
         env: BTreeMap::new(),
         cpu_milli: None,
+        cpu_request_milli: None,
+        gpus: 0,
+        folders: Vec::new(),
         memory_bytes: None,
         generation: 1,
         home: regent_runtime::HomeSpec {

@@ -94,6 +94,13 @@ impl Cgroup {
             let quota = (milli.saturating_mul(CPU_PERIOD_US) / 1000).max(CPU_QUOTA_MIN_US);
             set("cpu.max", format!("{quota} {CPU_PERIOD_US}")) || set("cpu.cfs_quota_us", quota.to_string())
         });
+        if let Some(milli) = spec.reserved_cpu_milli() {
+            // A tenth of a core gets the default weight. The agent and its helpers have that too, and would starve smaller sessions.
+            let weight = milli.clamp(1, 10_000);
+            let shares = regent_runtime::resources::cpu_shares(weight * 10);
+            // Both files are missing without the CPU controller.
+            let _ = set("cpu.weight", weight.to_string()) || set("cpu.shares", shares.to_string());
+        }
         for process in processes {
             fs::write(path.join("cgroup.procs"), process.pid.to_string())?;
         }
@@ -186,6 +193,21 @@ pub(crate) const FREEZE_INTERVAL: Duration = Duration::from_millis(2);
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cpu_request_sets_the_weight_and_keeps_the_limit() {
+        for (request, weight) in [(Some(250), "250"), (Some(1), "1"), (None, "2000")] {
+            let spec = StartSpec {
+                cpu_milli: Some(2000),
+                cpu_request_milli: request,
+                ..crate::probe::spec()
+            };
+            let parent = tempfile::tempdir().unwrap();
+            let cgroup = Cgroup::create(&parent.path().join("group"), &spec, &[]).unwrap();
+            let read = |file: &str| fs::read_to_string(cgroup.path.join(file)).unwrap();
+            assert_eq!(["cpu.max", "cpu.weight"].map(read), ["200000 100000", weight]);
+        }
+    }
 
     #[test]
     fn only_applied_limits_are_reported() {

@@ -127,7 +127,10 @@ impl Sandbox {
             None
         } else {
             let started = Slirp::start(plan, init);
-            dns::serve(descriptors).map_err(failed("cannot relay DNS"))?;
+            // The relay is outside of the packet filter, and a query can carry data to any server.
+            if matches!(launch.spec.network, Network::Public | Network::Outbound) {
+                dns::serve(descriptors).map_err(failed("cannot relay DNS"))?;
+            }
             Some(started.map_err(failed("cannot start slirp4netns"))?)
         };
         Ok(Self {

@@ -22,12 +22,14 @@ pub mod journal;
 pub mod lease_check;
 pub mod recovery;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use regent_types::cidr::Cidr;
 use regent_types::frame::CommandFrame;
+use regent_types::template::Network;
 use regent_types::{AgentId, FencingToken, HomeId};
 
 use self::action::{Action, ActionKind, CommandScope, mark_ready, result_of};
@@ -38,6 +40,7 @@ use crate::clock::unix_ms;
 use crate::control::runs::key_of;
 use crate::disk::{self, Disk};
 use crate::error_chain::error_chain;
+use crate::folders::{self, FolderWriters};
 use crate::host_lease::HostLease;
 use crate::logs::SessionLogs;
 use crate::saves::SaveService;
@@ -102,6 +105,9 @@ pub struct Executor {
     pub(crate) saves: Option<Arc<SaveService>>,
     /// Networks that are added to those of each template.
     pub(crate) allowed_networks: Arc<[Cidr]>,
+    /// Sources of the shared folders, by name.
+    pub(crate) folders: Arc<BTreeMap<String, String>>,
+    pub(crate) writers: Arc<FolderWriters>,
 }
 
 /// Records found in the data folder.
@@ -126,6 +132,8 @@ impl Executor {
         Ok(Self {
             agent,
             disk: Arc::new(Disk::new(runtime.clone(), data)),
+            folders: Arc::default(),
+            writers: Arc::new(FolderWriters::new(runtime.clone())),
             logs: SessionLogs::new(runtime.clone(), SavedLogs::new(data)),
             runtime,
             fence,
@@ -211,7 +219,9 @@ impl Executor {
         let key = key_of(command);
         let action = match Action::parse(&self.agent, command) {
             Ok(Action::Start(mut spec)) => {
-                spec.allowed_networks.extend(&*self.allowed_networks);
+                if spec.network == Network::Public {
+                    spec.allowed_networks.extend(&*self.allowed_networks);
+                }
                 Action::Start(spec)
             }
             Ok(action) => action,
@@ -263,7 +273,9 @@ impl Executor {
             }
         }
 
-        // Checks again, because writing the record may have taken long.
+        self.open_shared_files(&action).await;
+
+        // Checks again, because the steps above may have taken long.
         if let Err(error) = self.lease_check.check(command.token) {
             return lease_not_held(&error);
         }
@@ -331,6 +343,7 @@ impl Executor {
 
     /// Stops a session with its whole grace period, and keeps its log. Needs no lease, because the machine is about to end it.
     pub(crate) async fn stop_with_machine(&self, session: &SessionRef) -> Result<(), RuntimeError> {
+        self.writers.finish(&session.session, FULL_GRACE).await;
         let stop = self.runtime.stop(session, FULL_GRACE);
         self.logs
             .save_during(&session.session, session.start_id, stop)
@@ -339,6 +352,7 @@ impl Executor {
 
     /// Ends the program of a session that is unhealthy or too large. Needs no journal entry, because no command requested it.
     pub(crate) async fn halt(&self, session: &SessionRef, grace: Duration) -> Result<(), String> {
+        self.writers.finish(&session.session, grace).await;
         let executor = self.clone();
         let token = session.token;
         run_blocking(move || executor.admit(token))
@@ -407,6 +421,16 @@ impl Executor {
         })
     }
 
+    /// Lets a program that the action ends or pauses open its files in shared folders.
+    async fn open_shared_files(&self, action: &Action) {
+        match action {
+            Action::Start(spec) => self.writers.finish(&spec.session, FULL_GRACE).await,
+            Action::Stop(target, grace, _) => self.writers.finish(&target.session, *grace).await,
+            Action::Hibernate(target) => self.writers.finish(&target.session, FULL_GRACE).await,
+            Action::Wake(_) | Action::RemoveHome(..) => {}
+        }
+    }
+
     async fn act(&self, action: &Action, command: &CommandFrame) -> Result<serde_json::Value, RuntimeError> {
         match action {
             Action::Start(spec) => self.start(spec, command).await,
@@ -468,7 +492,9 @@ impl Executor {
             return Err(error);
         }
 
-        let spec = &self.disk.with_tolerance(spec).await?;
+        let mut spec = self.disk.with_tolerance(spec).await?;
+        folders::set_sources(&mut spec, &self.folders)?;
+        let spec = &spec;
         if let Some(exclusive) = spec.exclusive {
             self.permit_start(spec, exclusive.host_token).await?;
         }

@@ -1,5 +1,5 @@
-//! Watches running sessions: their `readiness`, and then their health, each with a task. It also tells `disk` which
-//! sessions run.
+//! Watches running sessions: their `readiness`, and then their health, each with a task. It also tells `disk` and `folders`
+//! which sessions run.
 //!
 //! The runtime stores the check in the metadata of the start, so a restarted agent or another replica continues it.
 //! Invariants: a session is not checked while a command for it runs, and a failure of the engine never counts.
@@ -24,6 +24,7 @@ use self::probe::{Probe, ProbeError};
 use crate::disk::Disk;
 use crate::execute::action::Action;
 use crate::finding::{Finding, Report};
+use crate::folders::FolderWriters;
 
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,6 +39,7 @@ pub(crate) struct HealthChecks {
     reports: mpsc::Sender<Report>,
     pub(crate) enabled: Arc<AtomicBool>,
     pub(crate) disk: Arc<Disk>,
+    writers: Arc<FolderWriters>,
     sessions: BTreeMap<SessionName, CheckedSession>,
 }
 
@@ -57,12 +59,18 @@ struct CheckedSession {
 }
 
 impl HealthChecks {
-    pub(crate) fn new(runtime: Arc<dyn Runtime>, disk: Arc<Disk>, reports: mpsc::Sender<Report>) -> Self {
+    pub(crate) fn new(
+        runtime: Arc<dyn Runtime>,
+        disk: Arc<Disk>,
+        writers: Arc<FolderWriters>,
+        reports: mpsc::Sender<Report>,
+    ) -> Self {
         Self {
             runtime,
             reports,
             enabled: Arc::default(),
             disk,
+            writers,
             sessions: BTreeMap::new(),
         }
     }
@@ -75,6 +83,7 @@ impl HealthChecks {
     /// Replaces all checks with those of `found`, a list of all sessions.
     pub(crate) fn adopt(&mut self, found: &[Observed]) {
         self.sessions.clear();
+        self.writers.clear();
         self.disk.policy.lock().clear();
         for observed in found {
             if !matches!(observed.state, ObservedState::Exited(_)) {
@@ -119,6 +128,7 @@ impl HealthChecks {
         let checked = self.sessions.get(session);
         if checked.is_some_and(|checked| checked.start_id <= start_id) {
             self.sessions.remove(session);
+            self.writers.remove(session);
             self.disk.policy.lock().remove(session);
         }
     }
@@ -157,6 +167,13 @@ impl HealthChecks {
         let cancel = CancellationToken::new();
         checked.task = Some(cancel.clone().drop_guard());
         self.disk.policy.lock().set_running(session, cancel.clone());
+        self.writers.watch(
+            session,
+            checked.start_id,
+            &checked.notes.folders,
+            cancel.clone(),
+            self.enabled.clone(),
+        );
         let check = checked.notes.health_check.as_ref();
         let has_port = checked.notes.has_port;
         let settings = check.map(|check| check.settings.clone()).unwrap_or_default();

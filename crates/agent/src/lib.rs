@@ -7,6 +7,7 @@
 //!   the action on the [runtime](regent_runtime) and records the outcome.
 //! - `health` runs the health checks of sessions, `disk` watches their disk space, and `host_lease` renews the lease of
 //!   exclusive ones.
+//! - `folders` keeps the files in shared folders open to colleagues.
 //! - `streams` connects clients to ports, `logs` and programs of sessions.
 //!
 //! Sessions outlive the agent, which may be killed and restarted at any time.
@@ -21,6 +22,7 @@ mod error;
 mod error_chain;
 pub mod execute;
 mod finding;
+mod folders;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;

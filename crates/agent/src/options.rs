@@ -58,6 +58,8 @@ pub struct Options {
     pub host_timeout: Duration,
     /// Name of the storage of persistent homes. Agents with the same name see the same homes.
     pub home_storage: Option<String>,
+    /// Shared folders by name: paths without links, or on Kubernetes the names of claims.
+    pub folders: BTreeMap<String, String>,
     /// Free disk space in bytes below which the agent takes no new sessions [default: 5 %, at most 1 GiB].
     pub disk_reserve: Option<u64>,
     /// Networks that all sessions with `network: public` can also reach.
@@ -89,6 +91,7 @@ impl Options {
             capacity: machine_capacity(RuntimeKind::Process),
             host_timeout: HOST_TIMEOUT,
             home_storage: None,
+            folders: BTreeMap::new(),
             disk_reserve: None,
             allowed_networks: Vec::new(),
             parallel: None,
@@ -141,6 +144,7 @@ pub fn machine_capacity(runtime: RuntimeKind) -> Capacity {
     };
     Capacity {
         max_sessions: None,
+        gpu: None,
         cpu: cores.map(|cores| Cpu(cores.get() as u64 * 1000)),
         memory: std::fs::read_to_string("/proc/meminfo")
             .ok()

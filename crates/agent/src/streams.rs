@@ -29,6 +29,7 @@ use tracing::Instrument as _;
 use crate::connection::NodeAddress;
 use crate::disk::Disk;
 use crate::error_chain::error_chain;
+use crate::folders::FolderWriters;
 use crate::logs::SessionLogs;
 use crate::saves::SaveService;
 use regent_runtime::exec::{self, LogStream, StartedProgram};
@@ -50,6 +51,7 @@ pub(crate) struct SessionStreams {
     runtime: Arc<dyn Runtime>,
     logs: SessionLogs,
     disk: Arc<Disk>,
+    writers: Arc<FolderWriters>,
     saves: Option<Arc<SaveService>>,
     slots: Arc<Mutex<Slots>>,
     /// URLs of nodes that could not be reached, with the time until which others relay for them.
@@ -61,12 +63,14 @@ impl SessionStreams {
         runtime: Arc<dyn Runtime>,
         logs: SessionLogs,
         disk: Arc<Disk>,
+        writers: Arc<FolderWriters>,
         saves: Option<Arc<SaveService>>,
     ) -> Self {
         Self {
             runtime,
             logs,
             disk,
+            writers,
             saves,
             slots: Arc::new(Mutex::new(Slots::within_descriptor_limit())),
             unreachable: Arc::default(),
@@ -81,6 +85,7 @@ impl SessionStreams {
         let logs = self.logs.clone();
         let unreachable = self.unreachable.clone();
         let disk = self.disk.clone();
+        let writers = self.writers.clone();
         let saves = self.saves.clone();
         let span = tracing::debug_span!("stream", session = %request.session_id, target = %request.target);
         let serve = async move {
@@ -92,7 +97,7 @@ impl SessionStreams {
                         "the session or its agent has too many streams".to_owned(),
                     ));
                 }
-                let opened = open_target(&*runtime, &logs, &disk, saves, &request);
+                let opened = open_target(&*runtime, &logs, &disk, &writers, saves, &request);
                 match tokio::time::timeout(timeout, opened).await {
                     Ok(Ok(target)) => Ok(target),
                     Ok(Err(error)) => Err((code_of(&error, &request.target), error_chain(&error))),
@@ -182,6 +187,7 @@ async fn open_target(
     runtime: &dyn Runtime,
     logs: &SessionLogs,
     disk: &Disk,
+    writers: &FolderWriters,
     saves: Option<Arc<SaveService>>,
     request: &StreamOpenFrame,
 ) -> Result<OpenTarget, RuntimeError> {
@@ -190,8 +196,11 @@ async fn open_target(
     match &request.target {
         StreamTarget::Port(port) => runtime.open(session, start_id, *port).await.map(OpenTarget::Port),
         StreamTarget::Usage => {
-            let (usage, disk_bytes) = tokio::join!(runtime.usage(session, start_id), disk.bytes_of(session));
-            Ok(OpenTarget::Usage(SessionUsage { disk_bytes, ..usage? }))
+            let _suspended = writers.suspend(session).await;
+            // One after the other, because measuring the disk can run a program in the session.
+            let usage = runtime.usage(session, start_id).await?;
+            let disk_bytes = disk.bytes_of(session).await;
+            Ok(OpenTarget::Usage(SessionUsage { disk_bytes, ..usage }))
         }
         StreamTarget::Export(job) => {
             let missing = || RuntimeError::HomeNotFound {

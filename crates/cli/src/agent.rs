@@ -2,6 +2,8 @@
 //! SIGUSR1 says that the machine shuts down.
 
 pub(crate) mod config;
+mod folders;
+mod gpus;
 mod join;
 pub(crate) mod runtimes;
 
@@ -130,9 +132,11 @@ async fn options(config: &AgentConfig) -> anyhow::Result<Options> {
             max_sessions: config.max_sessions,
             cpu: config.cpu.or(machine.cpu),
             memory: config.memory.or(machine.memory),
+            gpu: gpus::capacity(config)?,
         },
         host_timeout,
         home_storage,
+        folders: folders::offered(config)?,
         allowed_networks: config.allow_network.clone(),
         disk_reserve: config.disk_reserve.map(|size| size.0),
         parallel: config.parallel,

@@ -57,6 +57,14 @@ pub enum Rule {
     AllowDns(Cidr),
     /// Fails TCP with `ECONNREFUSED`, and other protocols with `EPERM`.
     Reject(Cidr),
+    /// Closes addresses on the session's own loopback interface, which the other rules leave open.
+    RejectLocal(Cidr),
+}
+
+/// Returns the rules of `network: restricted`. Every filter closes IPv6.
+pub fn allow_only(networks: &[Cidr]) -> Vec<Rule> {
+    let allowed = networks.iter().copied().map(Rule::Allow);
+    allowed.chain([Rule::Reject(parse("0.0.0.0/0"))]).collect()
 }
 
 /// Maximum number of connections that a session has open to other hosts. A UDP flow counts as a connection.
@@ -96,7 +104,7 @@ pub enum Uplink {
     },
 }
 
-/// Installs the filter in the caller's network namespace. Needs `CAP_NET_ADMIN`. The loopback interface stays open.
+/// Installs the filter in the caller's network namespace. Needs `CAP_NET_ADMIN`.
 ///
 /// Returns the netlink socket, because closing it right away can block for several milliseconds.
 pub fn install(rules: &[Rule], limit: Option<ConnectionLimit>, uplink: Uplink) -> io::Result<OwnedFd> {
@@ -118,7 +126,13 @@ pub fn install(rules: &[Rule], limit: Option<ConnectionLimit>, uplink: Uplink) -
 
 /// Returns the rules for packets that the session sends.
 fn filter_output(rules: &[Rule], limit: Option<ConnectionLimit>, uplink: Uplink) -> Vec<(Chain, Vec<Step>)> {
-    let mut output = vec![vec![Step::IsLoopback, Step::Accept]];
+    let mut output = Vec::new();
+    for rule in rules {
+        if let Rule::RejectLocal(network) = *rule {
+            output.push(vec![Step::IsTo(network), Step::Reject]);
+        }
+    }
+    output.push(vec![Step::IsLoopback, Step::Accept]);
     // A loopback address on another interface: slirp4netns would deliver the packet to the machine.
     for network in LOOPBACK {
         output.push(vec![Step::IsTo(parse(network)), Step::Reject]);
@@ -134,7 +148,7 @@ fn filter_output(rules: &[Rule], limit: Option<ConnectionLimit>, uplink: Uplink)
     output.extend(rules.iter().map(|rule| match *rule {
         Rule::Allow(network) => vec![Step::IsTo(network), Step::Accept],
         Rule::AllowDns(network) => vec![Step::IsTo(network), Step::HasPort(DNS_PORT), Step::Accept],
-        Rule::Reject(network) => vec![Step::IsTo(network), Step::Reject],
+        Rule::Reject(network) | Rule::RejectLocal(network) => vec![Step::IsTo(network), Step::Reject],
     }));
     output.into_iter().map(|steps| (Chain::Output, steps)).collect()
 }

@@ -5,6 +5,7 @@
 //! sessions named `conformance-*`, removes them afterwards, and needs a backend without sessions.
 
 mod exclusive;
+mod folders;
 mod isolation;
 mod programs;
 mod restarts;
@@ -26,6 +27,7 @@ use super::{
 };
 use crate::fence::FenceError;
 pub use exclusive::check_exclusive;
+pub use folders::{check_folders, folder_writer};
 pub use isolation::{Address, Surroundings, check_containment, check_isolation};
 
 /// Timeout for an event. Only a runtime that fails the test waits this long.
@@ -105,6 +107,7 @@ pub async fn check(target: &dyn Target) -> Result<(), Violation> {
     restarts::homes(target).await?;
     restarts::halts(target).await?;
     restarts::grace(target).await?;
+    restarts::grace_after_pause(target).await?;
     exclusive::needs_deadlines(target).await?;
     adoption(target).await?;
     interruptions(target).await?;

@@ -44,8 +44,10 @@ pub mod engine_log;
 mod error;
 pub mod exec;
 pub mod fence;
+pub mod folders;
 pub mod names;
 mod observed;
+pub mod resources;
 pub mod saved_logs;
 pub mod saves;
 mod spec;
@@ -58,7 +60,7 @@ pub use regent_types::StartId;
 pub use regent_types::agent::TemplateKind;
 pub use regent_types::frame::{Exclusive, Exit, HomeReport, Replacements};
 pub use spec::{
-    ContainerSpec, ENV_GENERATION, ENV_SESSION, ENV_TOKEN, FULL_GRACE, HibernateMode, HomeSpec,
+    ContainerSpec, ENV_GENERATION, ENV_SESSION, ENV_TOKEN, FULL_GRACE, FolderMount, HibernateMode, HomeSpec,
     OOM_SCORE_ADJ, PortSpec, READY_TIMEOUT, SessionCheck, SessionRef, StartNotes, StartSpec, WaitTimes,
     home_owner, requested_capabilities, requested_user,
 };

@@ -102,6 +102,9 @@ pub struct StartNotes {
     /// See [`StartSpec::disk`].
     #[serde(default)]
     pub disk: Option<DiskLimit>,
+    /// Shared folders of the session.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub folders: Vec<FolderMount>,
 }
 
 /// Way to hibernate a session.
@@ -148,13 +151,13 @@ impl ContainerSpec {
     pub fn home_path<'a>(&'a self, default: &'a str) -> &'a str {
         self.mounts
             .iter()
-            .find(|mount| is_home(mount))
+            .find(|mount| mount.is_home())
             .map_or(default, |mount| &mount.mount_path)
     }
 
     /// Returns all volumes except the home folder.
     pub fn other_mounts(&self) -> impl Iterator<Item = &ManifestMount> {
-        self.mounts.iter().filter(|mount| !is_home(mount))
+        self.mounts.iter().filter(|mount| !mount.is_home())
     }
 }
 
@@ -194,9 +197,17 @@ pub fn requested_capabilities(
     Ok(names.into_iter().collect())
 }
 
-/// Returns whether a mount is the home folder. StreamSpace's templates name it `user-home`.
-fn is_home(mount: &ManifestMount) -> bool {
-    mount.host_path.is_none() && matches!(mount.name.as_str(), "home" | "user-home")
+/// A shared folder of a session.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FolderMount {
+    /// Name under which the agent offers it.
+    pub name: String,
+    /// Path on the machine, or name of a claim. The agent sets it from its settings.
+    pub source: String,
+    /// Absolute path inside the session.
+    pub mount_path: String,
+    /// False if the mount must be read-only.
+    pub is_writable: bool,
 }
 
 /// Everything that a runtime needs to start a session.
@@ -229,6 +240,15 @@ pub struct StartSpec {
     pub env: BTreeMap<String, String>,
     /// CPU limit in thousandths of a core. `None` is unlimited.
     pub cpu_milli: Option<u64>,
+    /// Reserved CPU in thousandths of a core, at most the limit. Sessions that compete for CPU share it in this proportion.
+    #[serde(default)]
+    pub cpu_request_milli: Option<u64>,
+    /// Number of GPUs. A runtime that cannot provide them must reject the start.
+    #[serde(default)]
+    pub gpus: u32,
+    /// Shared folders. A runtime that cannot mount one must reject the start.
+    #[serde(default)]
+    pub folders: Vec<FolderMount>,
     /// Memory limit in bytes. `None` is unlimited.
     pub memory_bytes: Option<u64>,
     /// True if the restart policy has caused this start, and not a person.
@@ -249,7 +269,7 @@ pub struct StartSpec {
     /// The template does not set `network`, so a runtime without isolation may ignore it.
     #[serde(default)]
     pub has_default_network: bool,
-    /// Networks that the template and the agent add to [`Network::Public`].
+    /// Networks that the template and the agent add to [`Network::Public`]. [`Network::Restricted`] has only the template's.
     #[serde(default)]
     pub allowed_networks: Vec<Cidr>,
     /// The template has `allowExec: false`, so the session is also isolated from the other sessions of its owner.
@@ -289,6 +309,12 @@ impl StartSpec {
                 settings,
             }
         });
+        let folders = spec.folders.into_iter().map(|folder| FolderMount {
+            is_writable: payload.writable_folders.contains(&folder.name),
+            name: folder.name,
+            source: String::new(),
+            mount_path: folder.mount_path,
+        });
         Ok(Self {
             session: payload.target.session_id,
             start_id: payload.target.start_id,
@@ -307,6 +333,13 @@ impl StartSpec {
                 .map(|variable| (variable.name, variable.value))
                 .collect(),
             cpu_milli: payload.cpu.map(|cpu| cpu.0).filter(|&milli| milli > 0),
+            cpu_request_milli: payload
+                .cpu_request
+                .or(payload.cpu)
+                .map(|cpu| cpu.0)
+                .filter(|&milli| milli > 0),
+            gpus: payload.gpu.unwrap_or_default(),
+            folders: folders.collect(),
             memory_bytes: payload.memory.map(|memory| memory.0).filter(|&bytes| bytes > 0),
             is_automatic_restart: payload.automatic_restart,
             disk: payload.disk.map(|disk| DiskLimit {
@@ -370,6 +403,7 @@ impl StartSpec {
             has_port: ManifestPort::find(&self.container.ports, None).is_some(),
             has_persistent_home: self.home.is_persistent,
             disk: self.disk,
+            folders: self.folders.clone(),
         }
     }
 

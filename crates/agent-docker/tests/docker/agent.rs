@@ -126,6 +126,9 @@ pub(crate) fn spec(agent: &AgentId, session: &str, script: &str) -> StartSpec {
         // The test image has no home of its own.
         env: BTreeMap::new(),
         cpu_milli: None,
+        cpu_request_milli: None,
+        gpus: 0,
+        folders: Vec::new(),
         memory_bytes: None,
         generation: 1,
         home: regent_runtime::conformance::home(session),

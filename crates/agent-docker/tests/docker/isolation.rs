@@ -111,6 +111,9 @@ async fn allowed_runtime_runs_a_session_on_gvisor() {
     let runtime = agent.open_with(options).await;
     let refused = runtime.start(&spec).await.unwrap_err();
     assert!(refused.to_string().contains("network: outbound"), "{refused}");
+    spec.network = Network::Restricted;
+    let refused = runtime.start(&spec).await.unwrap_err();
+    assert!(refused.to_string().contains("cannot be enforced"), "{refused}");
     for network in [Network::Outbound, Network::None] {
         spec.network = network;
         runtime.start(&spec).await.unwrap();

@@ -6,6 +6,8 @@
 mod agent;
 mod concurrency;
 mod engine_faults;
+mod folders;
+mod gpus;
 mod isolation;
 mod networks;
 mod ports;

@@ -282,6 +282,33 @@ async fn locked_session_and_its_owner_do_not_reach_each_other() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
+async fn restricted_session_and_its_owner_do_not_reach_each_other() {
+    let engine = &Engine::start();
+    let agent = TestAgent::new(engine, "restricted");
+    let runtime = agent.open().await;
+    // The allowed network contains the addresses of all containers.
+    let session = |name, network| StartSpec {
+        network,
+        allowed_networks: vec!["10.0.0.0/8".parse().unwrap()],
+        ..with_port(spec(&agent.id, name, PAGE), 8080)
+    };
+    let db = session("db", Network::Outbound);
+    let db_url = runtime.start(&db).await.unwrap().url.unwrap();
+    for (spec, expected) in [
+        (session("open", Network::Public), ["db", "open", "open"]),
+        (session("alone", Network::Restricted), ["", "", "alone"]),
+    ] {
+        let url = runtime.start(&spec).await.unwrap().url.unwrap();
+        let requests = [(&spec, &*db_url), (&db, &*url), (&spec, "$HOSTNAME:8080")];
+        assert_eq!(
+            requests.map(|(from, to)| shell(&agent, from, &format!("timeout 5 wget -qO- {to}; true"))),
+            expected
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn session_equals_a_container_of_docker_run() {
     let engine = &Engine::start_with("--mtu 1400");
     let agent = TestAgent::new(engine, "ordinary");

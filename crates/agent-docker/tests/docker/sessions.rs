@@ -22,6 +22,7 @@ async fn container_is_isolated_and_limits_apply() {
     let runtime = agent.open().await;
     let spec = StartSpec {
         cpu_milli: Some(250),
+        cpu_request_milli: Some(125),
         memory_bytes: Some(64 << 20),
         container: ContainerSpec {
             security: ManifestSecurity {
@@ -55,11 +56,11 @@ async fn container_is_isolated_and_limits_apply() {
     let limits = engine.docker(&[
         "inspect",
         "--format",
-        "{{.HostConfig.PidsLimit}} {{.HostConfig.Memory}} {{.HostConfig.MemorySwap}} {{.HostConfig.NanoCpus}} {{.HostConfig.RestartPolicy.Name}} {{.HostConfig.Privileged}} {{.HostConfig.PidMode}}{{.HostConfig.NetworkMode}}",
+        "{{.HostConfig.PidsLimit}} {{.HostConfig.Memory}} {{.HostConfig.MemorySwap}} {{.HostConfig.NanoCpus}} {{.HostConfig.CpuShares}} {{.HostConfig.RestartPolicy.Name}} {{.HostConfig.Privileged}} {{.HostConfig.PidMode}}{{.HostConfig.NetworkMode}}",
         &id,
     ]);
     assert!(
-        limits.starts_with("512 67108864 67108864 250000000 no false "),
+        limits.starts_with("512 67108864 67108864 250000000 128 no false "),
         "{limits}"
     );
     let namespaces = inside("for kind in pid net ipc; do readlink /proc/self/ns/$kind; done");

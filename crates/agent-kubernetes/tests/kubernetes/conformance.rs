@@ -1,7 +1,7 @@
 //! Runs the conformance suite that every runtime has to pass.
 
 use futures::future::BoxFuture;
-use regent_runtime::conformance::{Target, check, check_containment};
+use regent_runtime::conformance::{Target, check, check_containment, check_folders};
 use regent_runtime::{HibernateMode, Runtime, StartSpec};
 use regent_types::SessionName;
 
@@ -67,4 +67,17 @@ async fn pods_contain_their_programs() {
     if let Err(violation) = check_containment(&Conformance(&namespace), &[], false).await {
         panic!("{violation}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn colleagues_share_a_folder() {
+    let namespace = TestNamespace::new("folders").await;
+    let claim = serde_json::json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": { "name": "team" },
+        "spec": { "accessModes": ["ReadWriteOnce"], "resources": { "requests": { "storage": "100Mi" } } },
+    });
+    namespace.administer(&format!("echo '{claim}' | kubectl create -f -"));
+    let target = Conformance(&namespace);
+    check_folders(&target, &target, "team").await.unwrap();
 }

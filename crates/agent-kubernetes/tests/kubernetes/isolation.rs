@@ -44,6 +44,14 @@ async fn policies_connect_only_sessions_of_one_user() {
         network: Network::None,
         ..server("offline")
     };
+    // The allowed network contains the addresses of all pods.
+    let restricted = StartSpec {
+        network: Network::Restricted,
+        allowed_networks: vec!["10.244.0.0/16".parse().unwrap()],
+        user: UserName::new("alice").unwrap(),
+        user_id: UserId(1),
+        ..server("restricted")
+    };
     let specs = [
         of_user("first", "alice", 1),
         StartSpec {
@@ -60,19 +68,22 @@ async fn policies_connect_only_sessions_of_one_user() {
             ..of_user("locked", "mallory", 2)
         },
         offline.clone(),
+        restricted.clone(),
     ];
     let starts = specs.iter().map(|spec| runtime.start(spec));
     futures::future::try_join_all(starts).await.unwrap();
     let expected = [
-        "first > second internet",
-        "locked > internet",
-        "mallory > outside metadata internet",
-        "same-name > internet",
-        "second > first metadata internet",
-        "agent > outside metadata internet",
+        "first > second internet dns",
+        "locked > internet dns",
+        "mallory > outside metadata internet dns",
+        "restricted > outside",
+        "same-name > internet dns",
+        "second > first metadata internet dns",
+        "agent > outside metadata internet dns",
     ];
     assert_eq!(connections(&namespace).await, expected);
     assert_port_opens(&runtime, &offline).await;
+    assert_port_opens(&runtime, &restricted).await;
 
     let stops = specs
         .iter()
@@ -208,7 +219,10 @@ async fn pod_with_a_runtime_class_accepts_only_the_agent() {
     );
     assert_eq!(
         connections(&namespace).await,
-        ["class > internet", "agent > class outside metadata internet"]
+        [
+            "class > internet dns",
+            "agent > class outside metadata internet dns"
+        ]
     );
     assert_port_opens(&runtime, &spec).await;
     classes
@@ -268,7 +282,7 @@ async fn connections(namespace: &TestNamespace) -> Vec<String> {
             add("agent", "regent", serde_json::from_value(labels).unwrap());
         }
     }
-    for name in ["outside", "metadata", "internet"] {
+    for name in ["outside", "metadata", "internet", "dns"] {
         add(name, "default", BTreeMap::new());
     }
     let line = |from: &Endpoint| {
@@ -300,6 +314,7 @@ fn allows(policies: &[NetworkPolicy], direction: &str, pod: &Endpoint, peer: &En
     let address = match peer.name.as_str() {
         "metadata" => "169.254.169.254",
         "internet" => "198.51.100.1",
+        "dns" => "10.96.0.10",
         _ => "10.244.0.9",
     };
     let has_peer = |network: &String| {
@@ -336,7 +351,7 @@ fn allows(policies: &[NetworkPolicy], direction: &str, pod: &Endpoint, peer: &En
                 .egress
                 .iter()
                 .flatten()
-                .any(|rule| rule.ports.is_none() && matches(rule.to.as_ref())),
+                .any(|rule| (rule.ports.is_none() || peer.name == "dns") && matches(rule.to.as_ref())),
         })
 }
 

@@ -4,6 +4,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
 use regent_harness::eventually;
 use regent_runtime::{ObservedState, Runtime as _, RuntimeEvent, StartSpec};
+use serde_json::json;
 
 use crate::namespace::{GRACE, TestNamespace, event, patched, waits_for};
 
@@ -32,6 +33,38 @@ async fn same_pod_waits_until_a_machine_appears() {
     .await;
     runtime.stop(&spec.session_ref(), GRACE).await.unwrap();
     assert_eq!(namespace.leftovers(&spec.session).await, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn pod_requests_cpu_and_waits_for_a_free_gpu() {
+    let namespace = TestNamespace::new("gpus").await;
+    namespace.administer(
+        "kubectl patch node node1 --subresource status -p 'status: {capacity: {nvidia.com/gpu: 1}}'",
+    );
+    let impatient = namespace.open_impatient().await;
+    let runtime = namespace.open().await;
+    let with_gpu = |name| StartSpec {
+        gpus: 1,
+        cpu_milli: Some(500),
+        cpu_request_milli: Some(50),
+        memory_bytes: None,
+        ..patched(name, "{}")
+    };
+    let first = with_gpu("first");
+    runtime.start(&first).await.unwrap();
+    assert_eq!(
+        json!(namespace.only::<Pod>().await)["spec"]["containers"][0]["resources"],
+        json!({
+            "limits": { "cpu": "500m", "nvidia.com/gpu": "1" },
+            "requests": { "cpu": "50m", "nvidia.com/gpu": "1" },
+        })
+    );
+
+    let second = with_gpu("second");
+    waits_for("nvidia.com/gpu", async || impatient.start(&second).await).await;
+    runtime.hibernate(&first.session_ref()).await.unwrap();
+    runtime.start(&second).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -84,16 +84,30 @@ impl Engine {
         if spec.command.is_empty() {
             return Err("the template has no command".to_owned());
         }
-        if spec.network == Network::None && self.sandboxes.is_none() {
-            return Err("`network: none` needs an agent with --isolation sandbox".to_owned());
+        let limits_network = match spec.network {
+            Network::None | Network::Restricted => true,
+            Network::Public => !spec.has_default_network,
+            Network::Outbound => false,
+        };
+        if limits_network && self.sandboxes.is_none() {
+            return Err("the template's `network` needs an agent with --isolation sandbox".to_owned());
         }
-        if spec.network == Network::Public && !spec.has_default_network && self.sandboxes.is_none() {
-            return Err("`network: public` needs an agent with --isolation sandbox".to_owned());
+        if let Some(mount) = spec.container.other_mounts().next() {
+            return Err(format!(
+                "volume {:?} needs an agent that runs containers; use `folders` instead of `volumeMounts`",
+                mount.name
+            ));
         }
         if spec.exclusive.is_some() && self.sandboxes.is_none() {
             return Err("an exclusive session needs an agent with --isolation sandbox".to_owned());
         }
+        if !spec.folders.is_empty() && self.sandboxes.is_none() {
+            return Err("a shared folder needs an agent with --isolation sandbox".to_owned());
+        }
         spec.check_exclusive()?;
+        if spec.gpus > 0 {
+            return Err("a session with GPUs needs an agent for Docker or Kubernetes".to_owned());
+        }
         if spec.container.security.runtime.is_some() {
             return Err("`security.runtime` needs an agent that runs containers".to_owned());
         }
@@ -164,7 +178,8 @@ impl Engine {
         let sandbox = sandbox
             .map(|(sandboxes, user)| sandboxes.plan(&self.options.regent, home.clone(), user))
             .transpose()?;
-        if sandbox.is_some() {
+        if let Some(plan) = &sandbox {
+            plan.view.check_folders(spec).map_err(io::Error::other)?;
             self.trash.discard(&folder.tmp())?;
             private_folder(&folder.tmp())?;
         }
@@ -178,7 +193,7 @@ impl Engine {
             None => self.free_port(&spec.session),
         });
         let port = port.transpose()?;
-        let has_limits = spec.cpu_milli.is_some() || spec.memory_bytes.is_some();
+        let has_limits = spec.reserved_cpu_milli().is_some() || spec.memory_bytes.is_some();
         // Without a sandbox, the shim is in the groups and cannot remove them. A service manager would.
         let parents = self.options.cgroups.iter();
         let parents =

@@ -111,24 +111,24 @@ fn receive_launch() -> io::Result<Handover> {
 
 /// Installs the packet filter. Every sandbox needs one, because slirp4netns passes on too much in both directions.
 fn filter_network(launch: &LaunchRecord, plan: &Plan) -> io::Result<OwnedFd> {
-    let mut rules = Vec::new();
-    let is_public = launch.spec.network == Network::Public;
-    if is_public {
-        rules.extend(launch.spec.allowed_networks.iter().copied().map(Rule::Allow));
-        rules.extend(plan.closed_networks.iter().copied().map(Rule::Reject));
-    }
-    firewall::install(
-        &rules,
-        is_public.then_some(plan.connection_limit),
-        Uplink::Slirp { gateway: GATEWAY },
-    )
+    let uplink = Uplink::Slirp { gateway: GATEWAY };
+    let allowed = &launch.spec.allowed_networks;
+    let rules = match launch.spec.network {
+        Network::Outbound | Network::None => return firewall::install(&[], None, uplink),
+        Network::Restricted => firewall::allow_only(allowed),
+        Network::Public => {
+            let closed = plan.closed_networks.iter().copied().map(Rule::Reject);
+            allowed.iter().copied().map(Rule::Allow).chain(closed).collect()
+        }
+    };
+    firewall::install(&rules, Some(plan.connection_limit), uplink)
 }
 
 /// Seals the mounts, fills `/etc`, limits the terminals, and lets programs listen on every port.
 fn complete(launch: &LaunchRecord, plan: &Plan, names: NameFiles) -> io::Result<()> {
     rustix::process::umask(Mode::from_raw_mode(0o022));
     raise_oom_score();
-    plan.view.seal()?;
+    plan.view.seal(&launch.spec.folders)?;
     etc::fill(launch, plan, names)?;
     if let User::Assigned(id) = plan.user {
         // The user must be able to delete the folders that bwrap has created for mounts below `/tmp`.

@@ -20,6 +20,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use regent_runtime::{FolderMount, StartSpec, folders};
 use rustix::fs::StatVfsMountFlags;
 use rustix::mount::MountPropagationFlags;
 
@@ -218,8 +219,28 @@ impl View {
         self.never_linked.iter().any(|folder| path.starts_with(folder))
     }
 
+    /// Rejects shared folders that a sandbox with this view cannot mount.
+    pub(crate) fn check_folders(&self, spec: &StartSpec) -> Result<(), String> {
+        let home = Path::new("/home").join(spec.user.as_str());
+        let linked = self.link_targets.iter().map(|(_, path)| path);
+        let taken = self.visible_paths().chain(linked).chain([&home]);
+        folders::check_mount_paths(&spec.folders, taken.map(PathBuf::as_path))?;
+        for folder in &spec.folders {
+            folders::check_source(folder)?;
+            let stat = rustix::fs::statvfs(folder.source.as_str());
+            if folder.is_writable && stat.is_ok_and(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY)) {
+                return Err(format!(
+                    "folder {} is read-only for the agent; under systemd, an operator must run `systemctl edit regent-agent@`, \
+                     add ReadWritePaths={} below [Service], and restart the agent",
+                    folder.name, folder.source
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Keeps later mounts of the machine out of the calling sandbox, because they would be writable. Fails if one has arrived.
-    pub(super) fn seal(&self) -> io::Result<()> {
+    pub(super) fn seal(&self, shared: &[FolderMount]) -> io::Result<()> {
         rustix::mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
         let mounts = procfs::process::Process::myself().and_then(|process| process.mountinfo());
         for mount in mounts.map_err(io::Error::other)? {
@@ -228,7 +249,11 @@ impl View {
                 .mounts
                 .iter()
                 .any(|(_, folder)| path.starts_with(folder) && path != folder);
-            if !mount.mount_options.contains_key("rw") || !is_below_view {
+            let is_in_read_only_folder = shared
+                .iter()
+                .any(|folder| !folder.is_writable && path.starts_with(&folder.mount_path));
+            let must_be_read_only = is_below_view || is_in_read_only_folder;
+            if !mount.mount_options.contains_key("rw") || !must_be_read_only {
                 continue;
             }
             // The list also has mounts that other mounts cover, so check the mount that the path really reaches.
@@ -347,6 +372,12 @@ pub(super) fn mount(bwrap: &mut Command, launch: &LaunchRecord, plan: &Plan, fol
         bwrap.arg("--ro-bind").args([source, destination]);
     }
     bwrap.arg("--bind").args([&plan.home, &launch.program.home]);
+    for shared in &launch.spec.folders {
+        // Only root could enter the parents that a bind creates.
+        bwrap.args(["--dir", &shared.mount_path]);
+        let bind = if shared.is_writable { "--bind" } else { "--ro-bind" };
+        bwrap.args([bind, &shared.source, &shared.mount_path]);
+    }
 }
 
 /// Adds the arguments for the folders of the machine, and for Regent's executable.

@@ -5,6 +5,7 @@
 //! with the tests.
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only in test functions")]
 
+mod folders;
 mod probes;
 mod programs;
 mod sandbox;
@@ -62,6 +63,9 @@ fn spec(session: &str, script: &str) -> StartSpec {
         args: vec!["-c".to_owned(), script.to_owned()],
         env: BTreeMap::new(),
         cpu_milli: None,
+        cpu_request_milli: None,
+        gpus: 0,
+        folders: Vec::new(),
         memory_bytes: None,
         generation: 1,
         home: conformance::home(session),
@@ -379,10 +383,36 @@ async fn protection_that_needs_isolation_is_refused() {
         has_default_network: false,
         ..spec("public", SLEEP)
     };
-    for spec in [offline, public, gvisor] {
+    let restricted = StartSpec {
+        network: regent_types::template::Network::Restricted,
+        ..spec("restricted", SLEEP)
+    };
+    for spec in [offline, public, restricted, gvisor] {
         let error = data.open().start(&spec).await.unwrap_err();
         assert!(matches!(error, RuntimeError::InvalidSpec { .. }), "{error:?}");
     }
+}
+
+/// Regression: the session ran without its volume.
+#[tokio::test(flavor = "multi_thread")]
+async fn volume_other_than_the_home_is_refused() {
+    let data = Data::new();
+    let runtime = data.open();
+    let with_mount = |mount: &str| {
+        let mut spec = spec("mounts", SLEEP);
+        spec.container.mounts = vec![serde_json::from_str(mount).unwrap()];
+        spec
+    };
+    for mount in [
+        r#"{"name": "cache", "mountPath": "/cache"}"#,
+        r#"{"name": "home", "mountPath": "/config", "hostPath": "/srv"}"#,
+    ] {
+        let error = runtime.start(&with_mount(mount)).await.unwrap_err();
+        assert!(error.to_string().contains("`volumeMounts`"), "{error}");
+    }
+    let home = with_mount(r#"{"name": "user-home", "mountPath": "/config"}"#);
+    runtime.start(&home).await.unwrap();
+    runtime.stop(&home.session_ref(), Duration::ZERO).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -643,6 +673,18 @@ async fn unknown_program_is_named_in_the_error_and_leaves_nothing() {
     assert!(!error.is_retryable());
     assert!(!data.session("unknown-1").exists());
     assert_eq!(data.processes(), Vec::<u32>::new());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn session_with_a_gpu_is_rejected() {
+    let data = Data::new();
+    let spec = StartSpec {
+        gpus: 1,
+        ..spec("gpu-1", SLEEP)
+    };
+    let error = data.open().start(&spec).await.unwrap_err();
+    assert!(error.to_string().contains("GPUs"), "{error}");
+    assert!(!error.is_retryable());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -12,7 +12,7 @@
 //! | rescue | Save of an old copy whose files no save has. It becomes a snapshot, and not the current state of the home. |
 
 use regent_runtime::stamps::HomeStamp;
-use regent_runtime::{ObservedState, RuntimeError, RuntimeKind, run_blocking};
+use regent_runtime::{ObservedState, RuntimeError, RuntimeKind, StartId, run_blocking};
 use regent_saves::protocol::{Mark, Task};
 use regent_types::save::plan::{LocalCopy, Plan};
 use regent_types::save::{Duty, EXPORT_FAILED, ExportForm, HomeJob, HomeWork, JobRequest, JobResult};
@@ -128,7 +128,13 @@ impl SaveService {
         helper: &mut Helper<'_>,
     ) -> Result<Option<JobResult>, Failure> {
         let home = job.home.home_id;
-        if job.duty.needs_unused_home() && !self.is_unused(home, token).await? {
+        // The cluster names a start for the last save only if the session is hibernated by a stop.
+        let stopped = if matches!(job.duty, Duty::Save { .. }) {
+            helper.start_id
+        } else {
+            None
+        };
+        if job.duty.needs_unused_home() && !self.is_unused(home, token, stopped).await? {
             return Ok(None);
         }
         assignment::admit(&*self.runtime, home, job.assignment).await?;
@@ -159,15 +165,25 @@ impl SaveService {
         Ok(Some(result))
     }
 
-    /// Returns true if no program uses a home, and no former leader of the agent can start one.
-    async fn is_unused(&self, home: HomeId, token: FencingToken) -> Result<bool, Failure> {
+    /// Returns true if no program uses a home, and no former leader of the agent can start one. The start `stopped` may be
+    /// hibernated.
+    async fn is_unused(
+        &self,
+        home: HomeId,
+        token: FencingToken,
+        stopped: Option<StartId>,
+    ) -> Result<bool, Failure> {
         let fence = self.fence.clone();
         if run_blocking(move || fence.admit(token)).await.is_err() {
             return Ok(false);
         }
         let programs = self.runtime.list().await?;
         let mut in_home = programs.iter().filter(|program| program.notes.home == home);
-        Ok(in_home.all(|program| matches!(program.state, ObservedState::Exited(_))))
+        Ok(in_home.all(|program| match program.state {
+            ObservedState::Exited(_) => true,
+            ObservedState::Hibernated => Some(program.start_id) == stopped,
+            ObservedState::Starting | ObservedState::Running => false,
+        }))
     }
 
     /// Writes a part of a save, or the reason why it cannot. Fails if the output is incomplete.

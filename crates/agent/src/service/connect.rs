@@ -106,6 +106,7 @@ impl AgentService {
             region: self.options.region.clone(),
             capacity: self.options.capacity,
             labels: self.options.labels.clone(),
+            folders: self.options.folders.keys().cloned().collect(),
             allowed_users: None,
             allowed_groups: None,
             metadata: serde_json::json!({ "version": env!("CARGO_PKG_VERSION"), "runtime": self.runtime.kind() }),

@@ -89,7 +89,12 @@ impl AgentService {
         let disk = executor.disk.clone();
         disk.policy.lock().reserve = options.disk_reserve;
         executor.allowed_networks = options.allowed_networks.clone().into();
-        let health = HealthChecks::new(runtime.clone(), disk.clone(), finding_sender);
+        let health = HealthChecks::new(
+            runtime.clone(),
+            disk.clone(),
+            executor.writers.clone(),
+            finding_sender,
+        );
         let (disk_sender, disk_events) = mpsc::channel(RESULT_QUEUE_CAPACITY);
         let watch = disk.clone().watch(health.enabled.clone(), disk_sender);
         tokio::spawn(ended.run_until_cancelled_owned(watch));
@@ -106,6 +111,7 @@ impl AgentService {
                 runtime.clone(),
                 executor.logs().clone(),
                 disk,
+                executor.writers.clone(),
                 executor.saves.clone(),
             ),
             runtime,
@@ -173,6 +179,7 @@ fn start_executor(
     let agent = options.agent_id.clone();
     let mut executor = Executor::open(agent, runtime.clone(), &options.data, lease_check.clone())?;
     executor.host_lease = host_lease;
+    executor.folders = options.folders.clone().into();
 
     let lease_check = lease_check.clone();
     let holds_lease = move |token| lease_check.check(token).is_ok();

@@ -196,6 +196,17 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "NAME", help_heading = "Placement of sessions")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) home_storage: Option<String>,
+    /// Shared folder that templates can mount; repeatable.
+    ///
+    /// On Kubernetes, PATH is the name of a claim. Agents that offer the same name must see the same files. Regent does not save
+    /// them.
+    #[arg(
+        long = "folder",
+        value_name = "NAME=PATH",
+        help_heading = "Placement of sessions"
+    )]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) folders: Vec<String>,
     /// Name of this replica, if several processes run the same agent.
     ///
     /// The replicas elect a leader, which runs the commands. All of them need a name.
@@ -293,6 +304,10 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "NAME", help_heading = "Docker runtime")]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) docker_allow_runtime: Vec<String>,
+    /// CDI name of a GPU for sessions, such as `nvidia.com/gpu=0`; repeatable [default: none].
+    #[arg(long, value_name = "DEVICE", help_heading = "Docker runtime")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) docker_gpu: Vec<String>,
     /// When to pull images: `missing`, `always` or `never` [default: missing].
     #[arg(
         long,
@@ -375,6 +390,14 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "NAME", help_heading = "Kubernetes runtime")]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) kubernetes_allow_runtime: Vec<String>,
+    /// Number of GPUs available to sessions [default: 0].
+    #[arg(long, value_name = "N", help_heading = "Kubernetes runtime")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) kubernetes_gpus: Option<u32>,
+    /// Extended resource that pods request for their GPUs [default: nvidia.com/gpu].
+    #[arg(long, value_name = "NAME", help_heading = "Kubernetes runtime")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) kubernetes_gpu_resource: Option<String>,
     /// Set by the global option `--ca-file`.
     #[arg(skip)]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -396,10 +419,12 @@ pub(crate) struct AgentConfig {
 impl Settings for AgentConfig {
     const LISTS: &'static [&'static str] = &[
         "labels",
+        "folders",
         "process-share",
         "docker-allow-bind",
         "docker-allow-capability",
         "docker-allow-runtime",
+        "docker-gpu",
         "docker-subnet-pool",
         "kubernetes-allow",
         "kubernetes-allow-capability",

@@ -82,10 +82,12 @@ fn sandbox_options(config: &AgentConfig) -> Result<Option<SandboxOptions>, Usage
         .into_iter()
         .flatten()
         .filter(|path| path.is_file() && path.canonicalize().is_ok());
+    // Every sandbox would otherwise see a shared folder that is below /opt, for example.
+    let folders = super::folders::offered(config)?.into_values().map(Into::into);
     let defaults = SandboxOptions::default();
     Ok(Some(SandboxOptions {
         shared: config.process_share.clone(),
-        secrets: secrets.cloned().collect(),
+        secrets: secrets.cloned().chain(folders).collect(),
         users: config.process_users.unwrap_or_default(),
         pids_limit: config.process_pids_limit.map_or(defaults.pids_limit, u64::from),
         connection_limit: config
@@ -214,6 +216,7 @@ pub(crate) mod docker {
             allowed_binds: config.docker_allow_bind.clone(),
             allowed_capabilities: config.docker_allow_capability.clone(),
             allowed_runtimes: config.docker_allow_runtime.clone(),
+            gpus: config.docker_gpu.clone(),
             pull: match config.docker_pull {
                 None | Some(PullPolicy::Missing) => regent_agent_docker::PullPolicy::Missing,
                 Some(PullPolicy::Always) => regent_agent_docker::PullPolicy::Always,
@@ -308,6 +311,10 @@ mod kubernetes {
             permissions,
             allowed_capabilities: config.kubernetes_allow_capability.clone(),
             allowed_runtimes: config.kubernetes_allow_runtime.clone(),
+            gpu_resource: config
+                .kubernetes_gpu_resource
+                .clone()
+                .unwrap_or(defaults.gpu_resource.clone()),
             ..defaults
         };
         let runtime = KubernetesRuntime::connect(options).await;

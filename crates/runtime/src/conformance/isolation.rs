@@ -3,6 +3,7 @@
 //! Each rule runs shell scripts in a session, as a hostile user would. Every forbidden connection or file has a control: the
 //! same script must succeed where it is allowed. So a missing tool fails the test instead of passing it.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 
 use futures::future::BoxFuture;
@@ -148,6 +149,9 @@ async fn network(target: &dyn Surroundings) -> Result<(), Violation> {
         (Network::Outbound, None, private.len()),
         (Network::Public, None, 0),
         (Network::Public, Some("169.254.169.0/24"), 1),
+        (Network::Restricted, None, 0),
+        (Network::Restricted, Some("169.254.169.0/24"), 1),
+        (Network::Restricted, Some("0.0.0.0/0"), private.len()),
         (Network::None, Some("0.0.0.0/0"), 0),
     ] {
         let spec = StartSpec {
@@ -166,7 +170,13 @@ async fn network(target: &dyn Surroundings) -> Result<(), Violation> {
         }
         exchange(rule, &*shell.runtime, &shell.spec, None).await?;
         for address in &target.outside().await {
-            shell.connects(target, address, network != Network::None).await?;
+            let is_open = match network {
+                Network::Outbound | Network::Public => true,
+                // A name does not resolve, even if its address is allowed.
+                Network::Restricted => allowed == Some("0.0.0.0/0") && address.0.parse::<IpAddr>().is_ok(),
+                Network::None => false,
+            };
+            shell.connects(target, address, is_open).await?;
         }
         for (index, address) in private.iter().enumerate() {
             shell.connects(target, address, index < open).await?;
@@ -253,14 +263,14 @@ fn of_mallory(spec: StartSpec) -> StartSpec {
 }
 
 /// Running session in which a test runs scripts.
-struct Shell {
+pub(super) struct Shell {
     rule: Rule,
-    runtime: Box<dyn Runtime>,
-    spec: StartSpec,
+    pub(super) runtime: Box<dyn Runtime>,
+    pub(super) spec: StartSpec,
 }
 
 impl Shell {
-    async fn start(rule: Rule, target: &dyn Target, spec: StartSpec) -> Result<Self, Violation> {
+    pub(super) async fn start(rule: Rule, target: &dyn Target, spec: StartSpec) -> Result<Self, Violation> {
         let runtime = target.open();
         rule.ok(runtime.start(&spec).await)?;
         Ok(Self { rule, runtime, spec })
@@ -275,12 +285,12 @@ impl Shell {
         .await
     }
 
-    async fn succeeds(&self, script: &str, arguments: &[&str]) -> Result<bool, Violation> {
+    pub(super) async fn succeeds(&self, script: &str, arguments: &[&str]) -> Result<bool, Violation> {
         Ok(self.run(script, arguments).await?.2 == 0)
     }
 
     /// Returns the output of a script that must succeed.
-    async fn output(&self, script: &str, arguments: &[&str]) -> Result<String, Violation> {
+    pub(super) async fn output(&self, script: &str, arguments: &[&str]) -> Result<String, Violation> {
         match self.run(script, arguments).await? {
             (stdout, _, 0) => Ok(stdout),
             (_, stderr, code) => Err(self
@@ -302,7 +312,7 @@ impl Shell {
         self.rule.equal(&what, connected, expected)
     }
 
-    async fn stop(self, target: &dyn Target) -> Result<(), Violation> {
+    pub(super) async fn stop(self, target: &dyn Target) -> Result<(), Violation> {
         let session = self.spec.session_ref();
         self.rule.ok(self.runtime.stop(&session, GRACE).await)?;
         self.rule

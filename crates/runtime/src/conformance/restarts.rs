@@ -6,7 +6,7 @@ use regent_types::{HomeId, Revision, UserId};
 
 use super::{GRACE, Rule, Target, Violation, exited, latest, name, newest, next, programs};
 use crate::stamps::HomeStamp;
-use crate::{Exit, ObservedState, Runtime, RuntimeError, StartId, StartSpec};
+use crate::{Exit, FULL_GRACE, HibernateMode, ObservedState, Runtime, RuntimeError, StartId, StartSpec};
 
 pub(super) async fn homes(target: &dyn Target) -> Result<(), Violation> {
     let rule = Rule("a start gets the home with its id, and only `remove_home` deletes that");
@@ -155,6 +155,33 @@ pub(super) async fn grace(target: &dyn Target) -> Result<(), Violation> {
         )?;
     }
     rule.ok(runtime.stop(&spec.session_ref(), GRACE).await)
+}
+
+pub(super) async fn grace_after_pause(target: &dyn Target) -> Result<(), Violation> {
+    if !target.hibernate_modes().contains(&HibernateMode::Pause) {
+        return Ok(());
+    }
+    let rule = Rule("a stop lets a paused session handle SIGTERM");
+    let runtime = target.open();
+    let mut spec = newest(target.sleeper(name("paused-grace")));
+    let successor = StartSpec {
+        start_id: next(spec.start_id),
+        ..spec.clone()
+    };
+    spec.hibernate = Some(HibernateMode::Pause);
+    spec.stop_timeout = Some(Duration::from_mins(1));
+    "cd; trap 'sleep 1 && echo handled >>starts; exit' TERM; sleep 1000 & : >ready; wait"
+        .clone_into(&mut spec.args[1]);
+    rule.ok(runtime.start(&spec).await)?;
+    let wait = ["sh", "-c", "cd; until [ -e ready ]; do sleep 0.05; done"];
+    let program = programs::start(rule, &*runtime, &spec, &wait, false).await?;
+    programs::end(rule, program).await?;
+
+    rule.ok(runtime.hibernate(&spec.session_ref()).await)?;
+    rule.ok(runtime.stop(&spec.session_ref(), FULL_GRACE).await)?;
+    let lines = count_start(rule, &*runtime, &successor).await?;
+    rule.equal("lines of the handler and the next start", lines, 2)?;
+    rule.ok(runtime.stop(&successor.session_ref(), GRACE).await)
 }
 
 /// Starts a session and adds a line to a file in its home. Returns the number of lines.
