@@ -2,6 +2,7 @@
 import type { Session, Template } from './api/types';
 import { templates } from './state/live';
 import { bytes, plural, quantity } from './text';
+import { Field } from './ui/dialog';
 import { matchesSearch } from './ui/filters';
 import { Icon } from './ui/icon';
 
@@ -22,9 +23,24 @@ export function categoryOf(template: Template): string {
   return template.manifest.spec.category || 'Other';
 }
 
-/** Returns a text such as `2 cores, 4 GiB`. */
-export function sizeOf(resources: Session['resources'] | undefined): string {
-  return `${plural(quantity(resources?.cpu ?? DEFAULT_CPU), 'core')}, ${bytes(quantity(resources?.memory ?? DEFAULT_MEMORY))}`;
+/** Returns the resources of a size of the template, by default of the first one. */
+export function resourcesOf(template: Template, size?: string): Session['resources'] {
+  const { defaultResources, sizes } = template.manifest.spec;
+  return { ...defaultResources, ...sizes?.find(({ name }) => !size || name === size)?.resources };
+}
+
+/** Returns a text such as `2 cores, 4 GiB, 1 GPU`. */
+export function sizeOf({ cpu, memory, gpu }: Session['resources']): string {
+  const text = `${plural(quantity(cpu ?? DEFAULT_CPU), 'core')}, ${bytes(quantity(memory ?? DEFAULT_MEMORY))}`;
+  return gpu ? `${text}, ${plural(gpu, 'GPU')}` : text;
+}
+
+/** The menu of sizes, if the template has any. */
+export function SizeField({ template, placeholder = '' }: { template: Template; placeholder?: string }) {
+  const { sizes = [] } = template.manifest.spec;
+  if (sizes.length === 0) return null;
+  const labels = sizes.map(({ name, description }) => `${name}: ${sizeOf(resourcesOf(template, name))}${description ? ` (${description})` : ''}`);
+  return <Field label="Size" name="size" options={sizes.map(({ name }) => name)} labels={labels} placeholder={placeholder} />;
 }
 
 export function matchesTemplate(template: Template): boolean {

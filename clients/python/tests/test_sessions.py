@@ -400,6 +400,21 @@ def test_restart_can_empty_the_home(client: Client) -> None:
         assert session.exec(["test", "-e", "f"]).exit_code == 1
 
 
+def test_restart_updates_template_and_size(cluster: Cluster, client: Client) -> None:
+    sizes = [{"name": name, "resources": {"memory": memory}} for name, memory in [("s", "64Mi"), ("m", "128Mi")]]
+    cluster.template("sized", command=["sleep", "600"], sizes=sizes)
+    with client.sessions.create("sized", size="m", gpu=0) as session:
+        cluster.template("sized", command=["sleep", "601"], sizes=sizes)
+        session.refresh()
+        assert session.record["outdated"]
+        session.restart(update=True)
+        session.wait()
+        assert (session.record["outdated"], session.record["size"]) == (False, "m")
+        session.restart(size="s")
+        session.wait()
+        assert session.record["resources"]["memory"] == "64Mi"
+
+
 def test_failed_program_explains_itself(client: Client) -> None:
     session = client.sessions.create("shell", args=["echo broken; exit 3"], wait=False)
     assert b"".join(session.follow_logs()) == session.logs() == b"broken\n"

@@ -2,10 +2,9 @@
 import { useEffect, useState } from 'preact/hooks';
 import { poll, send } from '../api/client';
 import type { User } from '../api/types';
-import { sessions } from '../state/live';
 import { logOut, user } from '../state/login';
+import { usageOfUser } from '../state/usage';
 import { bytes, cores, quantity } from '../text';
-import { hasEnded } from '../session/actions';
 import { Field, FormDialog } from '../ui/dialog';
 import { Facts, Heading, Panel, Usage } from '../ui/show';
 import { Tokens } from '../ui/tokens';
@@ -15,10 +14,7 @@ const DISK_INTERVAL_MS = 5000;
 export function Account() {
   const [changing, setChanging] = useState(false);
   const { username = '', role = '', quota = {}, provider, groups = [] } = user.value ?? {};
-  const own = sessions.all.value.filter((session) => session.user === username && !hasEnded(session));
-  const sum = (value: (session: (typeof own)[number]) => number) => own.reduce((sum, session) => sum + value(session), 0);
-  const cpu = sum((session) => quantity(session.resources.cpu));
-  const memory = sum((session) => quantity(session.resources.memory));
+  const { sessions, cpu, memory, gpu } = usageOfUser(username);
   // Homes and ended sessions count too, so only the cluster knows this sum.
   const [disk, setDisk] = useState(user.value?.used.disk);
   useEffect(() => poll<User>('/auth/me', DISK_INTERVAL_MS, ({ used }) => setDisk(used.disk)), []);
@@ -31,9 +27,10 @@ export function Account() {
       <Panel title="Your sessions reserve">
         <Facts
           facts={[
-            ['Sessions', <Usage label="Sessions" used={own.length} total={quota.sessions ?? null} />],
+            ['Sessions', <Usage label="Sessions" used={sessions} total={quota.sessions ?? null} />],
             ['CPU', <Usage label="CPU" used={cpu} total={quantity(quota.cpu) || null} format={cores} />],
             ['Memory', <Usage label="Memory" used={memory} total={quantity(quota.memory) || null} format={bytes} />],
+            ['GPUs', <Usage label="GPUs" used={gpu} total={quota.gpu ?? null} />],
             ['Disk', disk && <Usage label="Disk" used={quantity(disk)} total={quantity(quota.disk) || null} format={bytes} />],
           ]}
         />

@@ -37,7 +37,7 @@ export function AgentPage({ name }: { name: string }) {
     }
   };
   const remove = async () => {
-    const live = usageOf(agent).sessions;
+    const live = usageOf(agent).sessions + usageOf(agent).stopped;
     const lost = live ? `Its ${plural(live, 'session')} will be lost, or move if the policy is "replace".` : 'It has no sessions.';
     if (!(await ask('Delete this agent?', `Agent ${name} and its tokens are deleted. ${lost}`, 'Delete agent'))) return;
     if (await attempt(() => send('DELETE', `/agents/${name}${live ? '?force=true' : ''}`))) go(to(['agents']));
@@ -80,12 +80,14 @@ function factsOf(agent: Agent, polled: Agent | undefined): Parameters<typeof Fac
     ['Sessions', <Usage label="Sessions" used={used.sessions} total={capacity.maxSessions ?? null} />],
     ['CPU reserved', <Usage label="CPU reserved" used={used.cpu} total={quantity(capacity.cpu) || null} format={cores} />],
     ['Memory reserved', <Usage label="Memory reserved" used={used.memory} total={quantity(capacity.memory) || null} format={bytes} />],
+    ['GPUs reserved', capacity.gpu && <Usage label="GPUs reserved" used={used.gpu} total={capacity.gpu} />],
     ['Disk', <Disk free={polled?.diskFree} total={polled?.diskTotal} />],
     ['Platform', agent.platform],
     ['Version', versionOf(agent)],
     ['Isolation', agent.isolation === 'none' ? 'none: sessions can read the files of other users' : agent.isolation],
     ['Region', agent.region],
     ['Labels', labels.join(', ')],
+    ['Shared folders', agent.folders?.join(', ')],
     ['Connected', agent.connectedAt && <Ago time={agent.connectedAt} />],
     ['Connections', replicas.join(', ')],
   ];
@@ -110,7 +112,7 @@ function Drain({ agent, onClose }: { agent: Agent; onClose: () => void }) {
       <p>
         The agent has {plural(usageOf(agent).sessions, 'session')} and accepts no new ones. Sessions with the policy "replace"
         move to other agents, and the others follow at the deadline. Saved homes move with them. A session whose home cannot
-        follow ends instead, and keeps its files; a temporary home is deleted 24 hours later.
+        follow ends instead, and keeps its files; a temporary home is deleted 24 hours later. Hibernated sessions are stopped, and stay asleep.
       </p>
       <Field label="Move or end the remaining sessions after" name="deadline" placeholder="never" hint="Such as 30m or 2h" />
     </FormDialog>

@@ -4,7 +4,7 @@ import { place, setQuery, to } from '../router';
 import { OwnSessions, SharedSessions } from '../session/cards';
 import { templates } from '../state/live';
 import { isOperator } from '../state/login';
-import { TemplateIcon, categoryOf, matchesTemplate, sizeOf, titleOf } from '../template';
+import { TemplateIcon, categoryOf, matchesTemplate, resourcesOf, sizeOf, titleOf } from '../template';
 import { Search } from '../ui/filters';
 import { Heading } from '../ui/show';
 import { NewSession } from './new_session';
@@ -55,7 +55,7 @@ function Card({ template }: { template: Template }) {
         <TemplateIcon name={template.name} template={template} />
         <div>
           <strong>{titleOf(template)}</strong>
-          <small>{categoryOf(template)} · {sizeOf(template.manifest.spec.defaultResources)}</small>
+          <small>{categoryOf(template)} · {sizeOf(resourcesOf(template))}</small>
         </div>
         <p>{template.manifest.spec.description}</p>
       </a>

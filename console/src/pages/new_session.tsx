@@ -5,7 +5,7 @@ import type { Home, Session, Template } from '../api/types';
 import { go, place, to } from '../router';
 import { useHomes } from '../state/homes';
 import { isOperator, user } from '../state/login';
-import { DEFAULT_CPU, DEFAULT_MEMORY, TemplateIcon, titleOf } from '../template';
+import { DEFAULT_CPU, DEFAULT_MEMORY, SizeField, TemplateIcon, resourcesOf, titleOf } from '../template';
 import { quantity } from '../text';
 import { Field, Form } from '../ui/dialog';
 import { Heading } from '../ui/show';
@@ -29,17 +29,17 @@ export function NewSession({ template }: { template: Template }) {
 
 function SessionForm({ template }: { template: Template }) {
   const { spec } = template.manifest;
-  const { cpu, memory, disk } = spec.defaultResources ?? {};
   const onHostLost = spec.exclusive ? 'exclusive' : (spec.onHostLost ?? 'wait');
   const short = (amount: number) => `${Number(amount.toFixed(3))}`;
   const [variables, setVariables] = useState(1);
   /** The page Homes links here with the name of a home. */
   const linked = place.value.query.get('home') ?? '';
   const [entered, setEntered] = useState<Record<string, string>>(linked ? { home: linked, persistentHome: 'yes' } : {});
+  const { cpu, memory, disk } = resourcesOf(template, entered.size);
   const isKept = entered.persistentHome ? entered.persistentHome === 'yes' : Boolean(spec.persistentHome);
   const track = (event: Event) => {
     const { name, value } = event.target as HTMLInputElement;
-    if (['home', 'persistentHome', 'user'].includes(name)) setEntered({ ...entered, [name]: value.trim() });
+    if (['home', 'persistentHome', 'size', 'user'].includes(name)) setEntered({ ...entered, [name]: value.trim() });
   };
   const submit = async (values: Record<string, string>) => {
     const session = await send<Session>('POST', '/sessions', bodyOf(template.name, values, spec.parameters));
@@ -48,6 +48,7 @@ function SessionForm({ template }: { template: Template }) {
   return (
     <div class="panel form" onInput={track}>
       <Form action="Start session" submit={submit}>
+        <SizeField template={template} />
         <div class="columns">
           <Field label="Name" name="name" placeholder="chosen for you" hint="Lower-case letters, digits and hyphens" />
           <Field label="CPU cores" name="cpu" type="amount" placeholder={short(quantity(cpu ?? DEFAULT_CPU))} />
@@ -86,7 +87,7 @@ function SessionForm({ template }: { template: Template }) {
           <summary>More settings</summary>
           <div class="columns">
             <Field label="Hibernate when unused for" name="idleTimeout" placeholder={spec.idleTimeout ?? 'never'} hint="Such as 30m or 2h" />
-            <Field label="End after" name="maxSessionDuration" placeholder="never" hint="Such as 8h" />
+            <Field label="End after" name="maxSessionDuration" placeholder={spec.maxSessionDuration ?? 'never'} hint="Such as 8h" />
             <Field label="Tags" name="tags" hint="Separated by commas" />
             {spec.allowImage && <Field label="Image" name="image" placeholder={spec.baseImage ?? ''} />}
             {isOperator.value && <Field label="Owner" name="user" placeholder={user.value?.username ?? ''} />}
@@ -97,7 +98,7 @@ function SessionForm({ template }: { template: Template }) {
           </div>
           <div class="columns">
             <Field label="Region" name="region" placeholder="any" />
-            <Field label="Labels of the agent" name="labels" placeholder="any" hint="Such as disk=ssd, gpu=yes" />
+            <Field label="Labels of the agent" name="labels" placeholder="any" hint="Such as disk=ssd, rack=2" />
           </div>
           {(spec.allowEnv ?? spec.allowExec) !== false && (
             <fieldset>
@@ -111,9 +112,11 @@ function SessionForm({ template }: { template: Template }) {
               <button type="button" onClick={() => setVariables(variables + 1)}>Add a variable</button>
             </fieldset>
           )}
-          <label class="check">
-            <input type="checkbox" name="queue" value="yes" /> Wait for free capacity if all agents are full
-          </label>
+          {spec.whenFull !== 'queue' && (
+            <label class="check">
+              <input type="checkbox" name="queue" value="yes" /> Wait for free capacity if all agents are full
+            </label>
+          )}
         </details>
       </Form>
     </div>
@@ -169,7 +172,7 @@ export function bodyOf(template: string, values: Record<string, string>, paramet
       ...(values.memory && { memory: `${Math.round(Number(values.memory) * 1024)}Mi` }),
       ...(values.disk && { disk: `${Math.round(Number(values.disk) * 1024)}Mi` }),
     },
-    ...given('name', 'idleTimeout', 'maxSessionDuration', 'image', 'user', 'restart', 'home'),
+    ...given('name', 'size', 'idleTimeout', 'maxSessionDuration', 'image', 'user', 'restart', 'home'),
     ...(values.onHostLost === 'exclusive' ? { exclusive: true } : given('onHostLost')),
     ...(Object.keys(env).length && { env }),
     ...(chosen.length && { parameters: Object.fromEntries(chosen) }),

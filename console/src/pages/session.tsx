@@ -9,7 +9,7 @@ import { Desktop } from '../session/desktop';
 import { Details } from '../session/details';
 import { Files } from '../session/files';
 import { Log } from '../session/log';
-import { reasonOf, stateOf } from '../session/status';
+import { noteOf, stateOf } from '../session/status';
 import { Terminal, preload } from '../session/terminal';
 import { sessions } from '../state/live';
 import { TemplateIcon } from '../template';
@@ -59,11 +59,14 @@ export function SessionPage({ name }: { name: string }) {
     <>
       <Heading
         title={name}
-        note={<><State value={stateOf(session)} /> {reasonOf(session)}</>}
+        note={<><State value={stateOf(session)} /> {noteOf(session)}</>}
         icon={<TemplateIcon name={session.template} size="large" />}
       >
         <SessionButtons session={session} />
       </Heading>
+      {session.outdated && isLive && !isGuest(session) && (
+        <p class="attention calm">The template of this session, or its rights to shared folders, have changed. Update applies that.</p>
+      )}
       {session.drainDeadline && (
         <p class="attention warning">
           Agent {session.agentId} is being drained. This session ends or moves at <strong>{fullTime(session.drainDeadline)}</strong>.

@@ -5,7 +5,7 @@ import { place, to } from '../router';
 import { SessionButtons, hasEnded } from '../session/actions';
 import { BulkActions } from '../session/bulk';
 import { SharedSessions } from '../session/cards';
-import { drainedOf, rankOf, reasonOf, stateOf } from '../session/status';
+import { drainedOf, noteOf, rankOf, stateOf } from '../session/status';
 import { sessions } from '../state/live';
 import { isOperator } from '../state/login';
 import { TemplateIcon } from '../template';
@@ -113,7 +113,7 @@ export function SessionTable(props: { sessions: readonly Session[]; empty: strin
         columns={[selection, ...columns]}
         keyOf={(session) => session.name}
         open={(session) => to(['sessions', session.name])}
-        note={(session) => reasonOf(session)}
+        note={noteOf}
         order={RUNNING_FIRST}
         empty={props.empty}
       />

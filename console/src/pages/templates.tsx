@@ -4,7 +4,7 @@ import { ApiProblem, parse, request, send, stale } from '../api/client';
 import type { Template } from '../api/types';
 import { go, place, to } from '../router';
 import { templates } from '../state/live';
-import { TemplateIcon, categoryOf, findTemplate, matchesTemplate, sizeOf, titleOf } from '../template';
+import { TemplateIcon, categoryOf, findTemplate, matchesTemplate, resourcesOf, sizeOf, titleOf } from '../template';
 import { plural, quantity } from '../text';
 import { Form, ask, attempt, tell } from '../ui/dialog';
 import { Search } from '../ui/filters';
@@ -39,7 +39,7 @@ const COLUMNS: Column<Template>[] = [
   },
   { title: 'Category', text: categoryOf, class: 'wide' },
   { title: 'Runs', text: ({ manifest }) => manifest.spec.baseImage || 'a process', class: 'wide' },
-  { title: 'Size', text: ({ manifest }) => sizeOf(manifest.spec.defaultResources), by: ({ manifest }) => quantity(manifest.spec.defaultResources?.memory), class: 'wide' },
+  { title: 'Size', text: (template) => sizeOf(resourcesOf(template)), by: (template) => quantity(resourcesOf(template).memory), class: 'wide' },
   { title: 'Changed', show: (template) => <Ago time={template.updatedAt} />, by: (template) => template.updatedAt, class: 'age' },
 ];
 

@@ -119,11 +119,12 @@ function QuotaFields({ user }: { user?: User }) {
         <Field label="CPU" name="cpu" placeholder="no limit" value={`${user?.quota.cpu ?? ''}`} />
         <Field label="Memory" name="memory" placeholder="no limit" value={`${user?.quota.memory ?? ''}`} />
         <Field label="Disk" name="disk" placeholder="no limit" value={`${user?.quota.disk ?? ''}`} />
+        <Field label="GPUs" name="gpu" type="number" placeholder="no limit" value={`${user?.quota.gpu ?? ''}`} />
       </div>
     </fieldset>
   );
 }
 
-function quotaOf({ sessions, cpu, memory, disk }: Record<string, string>) {
-  return { ...(sessions && { sessions: Number(sessions) }), ...(cpu && { cpu }), ...(memory && { memory }), ...(disk && { disk }) };
+function quotaOf({ sessions, cpu, memory, disk, gpu }: Record<string, string>) {
+  return { ...(sessions && { sessions: Number(sessions) }), ...(cpu && { cpu }), ...(memory && { memory }), ...(disk && { disk }), ...(gpu && { gpu: Number(gpu) }) };
 }

@@ -5,8 +5,8 @@ import type { Session, Template } from '../api/types';
 import { go, to } from '../router';
 import { isOperator, user } from '../state/login';
 import { offlineAgents } from '../state/offline';
-import { findTemplate } from '../template';
-import { ask, attempt } from '../ui/dialog';
+import { SizeField, findTemplate } from '../template';
+import { FormDialog, ask, attempt } from '../ui/dialog';
 import { stateOf } from './status';
 
 export type Port = NonNullable<Template['manifest']['spec']['ports']>[number];
@@ -20,6 +20,11 @@ export function hasEnded(session: Session): boolean {
 
 export function canRestart(session: Session): boolean {
   return hasEnded(session) ? !session.deleted : session.programRuns || RESTARTABLE.includes(session.state);
+}
+
+/** Hibernation also cancels a wake that waits for room. */
+export function canHibernate(session: Session): boolean {
+  return stateOf(session) === 'running' || (session.state === 'waking' && Boolean(session.sleep));
 }
 
 export function canDelete(session: Session): boolean {
@@ -129,6 +134,24 @@ function ContinueFromSave({ session }: { session: Session }) {
   );
 }
 
+function Update({ session }: { session: Session }) {
+  const [isOpen, setOpen] = useState(false);
+  const template = findTemplate(session.template);
+  if (!template) return null;
+  const submit = ({ size }: Record<string, string>) => send('POST', path(session, 'restart'), { update: true, ...(size && { size }) });
+  return (
+    <>
+      <button type="button" onClick={() => setOpen(true)} aria-label={`Update ${session.name}`}>Update</button>
+      {isOpen && (
+        <FormDialog title="Update this session?" action="Update session" submit={submit} onClose={() => setOpen(false)}>
+          <p>This ends the program of session {session.name} and starts it with the current template. Its address and home directory are kept.</p>
+          <SizeField template={template} placeholder="unchanged" />
+        </FormDialog>
+      )}
+    </>
+  );
+}
+
 async function remove(session: Session): Promise<void> {
   if (await ask('Delete this session?', deleteText(session), 'Delete session')) {
     await attempt(() => send('DELETE', path(session)));
@@ -160,7 +183,7 @@ export function SessionButtons({ session, inRow }: { session: Session; inRow?: b
         </button>
       )}
       {!inRow && <ContinueFromSave session={session} />}
-      {state === 'running' && (
+      {canHibernate(session) && (
         <button type="button" onClick={() => hibernate(session)} aria-label={`Hibernate ${session.name}`}>Hibernate</button>
       )}
       {state === 'hibernated' && (
@@ -169,6 +192,7 @@ export function SessionButtons({ session, inRow }: { session: Session; inRow?: b
       {canRestart(session) && (!inRow || hasEnded(session)) && (
         <button type="button" onClick={() => restart(session)} aria-label={`Restart ${session.name}`}>Restart</button>
       )}
+      {canRestart(session) && !inRow && <Update session={session} />}
       {canRestart(session) && !inRow && hasEnded(session) && (
         <button type="button" class="quiet" onClick={() => restartEmpty(session)}>Restart with an empty home</button>
       )}

@@ -4,8 +4,7 @@ import { send } from '../api/client';
 import type { Session } from '../api/types';
 import { plural } from '../text';
 import { ask, tell } from '../ui/dialog';
-import { canDelete, canRestart } from './actions';
-import { stateOf } from './status';
+import { canDelete, canHibernate, canRestart } from './actions';
 
 /** Requests at the same time. Browsers open six connections to a node, and the event stream needs one. */
 const PARALLEL = 4;
@@ -22,7 +21,7 @@ interface Action {
 }
 
 const ACTIONS: Action[] = [
-  { name: 'Hibernate', method: 'PUT', path: '/hibernate', applies: (session) => stateOf(session) === 'running' },
+  { name: 'Hibernate', method: 'PUT', path: '/hibernate', applies: canHibernate },
   { name: 'Wake', method: 'PUT', path: '/wake', applies: (session) => session.state === 'hibernated' },
   { name: 'Restart', method: 'POST', path: '/restart', applies: canRestart, effect: 'Addresses and home directories are kept.' },
   { name: 'Delete', method: 'DELETE', path: '', applies: canDelete, effect: 'Temporary homes are deleted, with all files. Persistent homes are kept.' },

@@ -25,6 +25,11 @@ export function reasonOf(session: Session, offline = offlineAgents.value): strin
   return state === 'running' && session.agentOffline ? '' : session.reason;
 }
 
+/** Returns the reason, and whether the session is outdated, paused or stopped. */
+export function noteOf(session: Session): string {
+  return [session.outdated && 'outdated', session.sleep, reasonOf(session)].filter(Boolean).join('; ');
+}
+
 /** Returns a number for sorting: running sessions first, then changing, hibernated and ended ones, each newest first. */
 export function rankOf(session: Session): number {
   const group = RANKS[session.state] ?? 1;

@@ -18,8 +18,9 @@ export class Collection<T> {
   readonly all = signal<readonly T[]>([]);
   /** False until all pages are read once. */
   readonly complete = signal(false);
+  /** True between `begin` and `end`. */
+  loading = false;
   private entries = new Map<string, Entry<T>>();
-  private loading = false;
   private timer: ReturnType<typeof setTimeout> | undefined;
 
   constructor(private readonly keyOf: (record: T) => string) {}

@@ -9,6 +9,8 @@ import { isAdmin, isOperator, user } from './login';
 /** Nodes send a comment every 15 s. A longer silence means that the connection is lost. */
 const SILENCE_MS = 40_000;
 const RETRY_MS = 1_000;
+/** Delay before the sessions are read again, so that many changes cause one read. */
+const RELOAD_MS = 1_000;
 /** Number of records in the first page, which is shown while the others are read. */
 const FIRST_PAGE = 200;
 const PAGE = 1_000;
@@ -53,6 +55,7 @@ const sources: Record<string, Source> = {
 /** Id of the last event that was applied. Null if all records must be read. */
 let position: string | null = null;
 let stop = new AbortController();
+let reloadTimer: ReturnType<typeof setTimeout> | undefined;
 
 /** Follows the cluster while a user is logged in. */
 export function start(): void {
@@ -121,15 +124,29 @@ function apply(event: Event): void {
   if (noun === 'member' || noun === 'cluster') memberChanges.value++;
   if (noun === 'home' || (noun === 'session' && (event.record as Session | null)?.home)) homeChanges.value++;
   const source = sources[noun];
-  const record = noun === 'session' && event.record ? withPorts(event.record as Session) : (event.record as object | null);
+  const record = noun === 'session' && event.record ? withKnownFields(event.record as Session) : (event.record as object | null);
   if (source?.needed) source.collection.change(event.subject, record, event.revision);
   if (noun === 'template' && event.record) void readIcon(event.subject).catch(() => {});
+  if (noun === 'template' && sessions.all.peek().some((session) => session.template === event.subject)) reloadSessions();
 }
 
-/** Events contain no ports, which never change. Those of a new session stay undefined. */
-function withPorts(session: Session): Session {
+/** Adds `ports` and `outdated`, which events omit. The ports of a new session stay undefined. */
+function withKnownFields(session: Session): Session {
   const known = sessions.get(session.name);
-  return { ...session, ports: known?.createdAt === session.createdAt ? known.ports : undefined };
+  if (known?.createdAt !== session.createdAt) return { ...session, ports: undefined };
+  // The new start may be an update, which changes both.
+  if (known.outdated && known.generation !== session.generation) reloadSessions();
+  return { ...session, ports: known.ports, outdated: known.outdated };
+}
+
+/** Reads the sessions again to learn which are outdated. */
+function reloadSessions(): void {
+  clearTimeout(reloadTimer);
+  reloadTimer = setTimeout(() => {
+    if (!position) return;
+    if (sessions.loading) reloadSessions();
+    else void load(sources.session!, stop.signal);
+  }, RELOAD_MS);
 }
 
 /** Reads a changed template again, because events contain no icons. */

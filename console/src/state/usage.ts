@@ -5,12 +5,15 @@ import { quantity } from '../text';
 import { sessions } from './live';
 
 export interface Usage {
+  /** Sessions that are awake or paused. */
   sessions: number;
+  stopped: number;
   cpu: number;
   memory: number;
+  gpu: number;
 }
 
-const NOTHING: Usage = { sessions: 0, cpu: 0, memory: 0 };
+const NOTHING: Usage = { sessions: 0, stopped: 0, cpu: 0, memory: 0, gpu: 0 };
 const ENDED: readonly string[] = ['terminated', 'failed', 'lost'];
 
 const byAgent = computed(() => addUp(sessions.all.value));
@@ -18,14 +21,25 @@ const byAgent = computed(() => addUp(sessions.all.value));
 export function addUp(all: readonly Session[]): Map<string, Usage> {
   const usage = new Map<string, Usage>();
   for (const session of all) {
-    if (!session.agentId || ENDED.includes(session.state)) continue;
-    const sum = usage.get(session.agentId) ?? { ...NOTHING };
-    sum.sessions++;
-    sum.cpu += quantity(session.resources.cpu);
-    sum.memory += quantity(session.resources.memory);
-    usage.set(session.agentId, sum);
+    if (session.agentId) usage.set(session.agentId, add(usage.get(session.agentId) ?? NOTHING, session));
   }
   return usage;
+}
+
+export function usageOfUser(name: string): Usage {
+  return sessions.all.value.filter((session) => session.user === name).reduce(add, NOTHING);
+}
+
+function add(sum: Usage, { state, sleep, resources }: Session): Usage {
+  if (ENDED.includes(state)) return sum;
+  if (sleep === 'stopped') return { ...sum, stopped: sum.stopped + 1 };
+  return {
+    ...sum,
+    sessions: sum.sessions + 1,
+    cpu: sum.cpu + (sleep ? 0 : quantity(resources.cpuRequest ?? resources.cpu)),
+    memory: sum.memory + quantity(resources.memory),
+    gpu: sum.gpu + (resources.gpu ?? 0),
+  };
 }
 
 export function usageOf(agent: Agent): Usage {

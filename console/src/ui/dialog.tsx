@@ -155,6 +155,8 @@ export function Field(props: {
   placeholder?: string;
   autocomplete?: string;
   options?: readonly string[];
+  /** Texts of the `options`, if they differ from the values. */
+  labels?: readonly string[];
 }) {
   const id = useId();
   const common = { id, name: props.name, 'aria-describedby': props.hint ? `${id}-hint` : undefined };
@@ -164,7 +166,7 @@ export function Field(props: {
       {props.options ? (
         <select {...common} required={props.required ?? false}>
           {props.placeholder && <option value="">{props.placeholder}</option>}
-          {props.options.map((option) => <option value={option} selected={option === props.value}>{option}</option>)}
+          {props.options.map((option, n) => <option value={option} selected={option === props.value}>{props.labels?.[n] ?? option}</option>)}
         </select>
       ) : (
         <input

@@ -232,6 +232,7 @@ async fn start(
                 region: String::new(),
                 capacity: Capacity::default(),
                 labels: BTreeMap::new(),
+                folders: Vec::new(),
                 allowed_users: None,
                 allowed_groups: None,
                 metadata: serde_json::Value::Null,

@@ -231,46 +231,34 @@ impl Client {
             .await
     }
 
-    /// Like [`Client::restart_session`], with a new home. The previous one stays in the list of homes.
+    /// Like [`Client::restart_session`], with an update, with an empty home, or from the last save.
     ///
     /// # Errors
-    /// As [`Client::restart_session`].
-    pub async fn restart_session_with_empty_home(&self, name: &SessionName) -> Result<SessionAction, Error> {
-        let request = ApiRequest::post(["sessions", name.as_str(), "restart"]);
-        self.fetch(request.body(&RestartSession {
-            empty_home: true,
-            from_save: false,
-        }))
-        .await
+    /// Those of [`Client::restart_session`]; for an update also those of [`Client::create_session`]. With `from_save`,
+    /// [`Code::WrongState`] if the agent is online, the home has no save, or the session is exclusive.
+    pub async fn restart_session_with(
+        &self,
+        name: &SessionName,
+        how: &RestartSession,
+    ) -> Result<SessionAction, Error> {
+        self.fetch(ApiRequest::post(["sessions", name.as_str(), "restart"]).body(how))
+            .await
     }
 
-    /// Continues a session on another agent from the last save of its home, while its own agent is offline.
+    /// Hibernates a running session, or cancels a wake that waits for room. Returns before it is hibernated.
     ///
     /// # Errors
-    /// `wrong_state` if that agent is online, the home has no save, or the session is exclusive.
-    pub async fn restart_session_from_save(&self, name: &SessionName) -> Result<SessionAction, Error> {
-        let request = ApiRequest::post(["sessions", name.as_str(), "restart"]);
-        self.fetch(request.body(&RestartSession {
-            empty_home: false,
-            from_save: true,
-        }))
-        .await
-    }
-
-    /// Hibernates a running session. Returns before it is hibernated.
-    ///
-    /// # Errors
-    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] unless it runs.
+    /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] in other states.
     pub async fn hibernate_session(&self, name: &SessionName) -> Result<SessionAction, Error> {
         self.fetch(ApiRequest::put(["sessions", name.as_str(), "hibernate"]))
             .await
     }
 
-    /// Wakes a hibernated session. Returns before it runs.
+    /// Wakes a hibernated session. Returns before it runs, and without a command if it waits for room.
     ///
     /// # Errors
     /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session; [`Code::WrongState`] unless it is
-    /// hibernated.
+    /// hibernated; [`Code::QuotaExceeded`].
     pub async fn wake_session(&self, name: &SessionName) -> Result<SessionAction, Error> {
         self.fetch(ApiRequest::put(["sessions", name.as_str(), "wake"]))
             .await

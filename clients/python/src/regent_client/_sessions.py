@@ -74,8 +74,10 @@ class AsyncSessions:
         home: str | None = None,
         env: Mapping[str, str] | None = None,
         args: Sequence[str] | None = None,
+        size: str | None = None,
         cpu: str | None = None,
         memory: str | None = None,
+        gpu: int | None = None,
         disk: str | None = None,
         tags: Sequence[str] | None = None,
         **fields: Any,
@@ -87,15 +89,14 @@ class AsyncSessions:
         `home` names a persistent home, which one session uses at a time.
         `fields` are further fields of `POST /sessions`: `idle_timeout="1h"` sets `idleTimeout`.
         """
-        amounts = {"cpu": cpu, "memory": memory, "disk": disk}
-        resources = {kind: amount for kind, amount in amounts.items() if amount is not None}
+        resources = _given(cpu=cpu, memory=memory, gpu=gpu, disk=disk)
         fields = {"env": env and dict(env), "args": args, "tags": tags, "resources": resources, **fields}
-        fields |= {"name": name, "home": home}
+        fields |= {"name": name, "home": home, "size": size}
         if lifetime is not None:
             if fields.get("max_session_duration"):
                 raise ValueError("lifetime sets max_session_duration: pass only one of them")
             fields["max_session_duration"] = f"{math.ceil(lifetime)}s"
-        body = {_camel_case(field): value for field, value in fields.items() if value is not None}
+        body = _given(**fields)
         body["template"], key = template, new_key()
 
         async def post(node: int) -> Any:
@@ -241,13 +242,28 @@ class AsyncSession:
     async def wake(self) -> None:
         await self._act("PUT", "wake")
 
-    async def restart(self, *, empty_home: bool = False, from_save: bool = False) -> None:
+    async def restart(
+        self,
+        *,
+        empty_home: bool = False,
+        from_save: bool = False,
+        update: bool = False,
+        size: str | None = None,
+        cpu: str | None = None,
+        memory: str | None = None,
+        gpu: int | None = None,
+        disk: str | None = None,
+        parameters: Mapping[str, str] | None = None,
+    ) -> None:
         """Starts the program again. With `empty_home`, it starts without its files.
 
         With `from_save`, it does not wait for its offline agent, and continues elsewhere from the last save.
+        With `update`, it uses the current template. The arguments after `update` imply it.
         """
-        chosen = {name: True for name, is_set in [("emptyHome", empty_home), ("fromSave", from_save)] if is_set}
-        await self._act("POST", "restart", body=chosen or None)
+        body = _given(empty_home=empty_home, from_save=from_save, update=update, size=size)
+        body["resources"] = _given(cpu=cpu, memory=memory, gpu=gpu, disk=disk)
+        body["parameters"] = dict(parameters or {})
+        await self._act("POST", "restart", body=body)
 
     async def run(
         self,
@@ -518,6 +534,11 @@ class AsyncSession:
 
 def _decoded(result: ExecResult[bytes]) -> tuple[int, str, str]:
     return result.exit_code, result.stdout.decode(errors="replace"), result.stderr.decode(errors="replace")
+
+
+def _given(**fields: Any) -> dict[str, Any]:
+    """Returns the fields that are not `None`, under their names in the API."""
+    return {_camel_case(field): value for field, value in fields.items() if value is not None}
 
 
 def _camel_case(name: str) -> str:

@@ -8,8 +8,15 @@ from typing import Any, NotRequired, TypedDict
 
 class Resources(TypedDict):
     cpu: NotRequired[str | None]
+    cpuRequest: NotRequired[str | None]
     memory: NotRequired[str | None]
     disk: NotRequired[str | None]
+    gpu: NotRequired[int | None]
+
+
+class SessionFolder(TypedDict):
+    name: str
+    writable: bool
 
 
 class SessionStatus(TypedDict):
@@ -48,6 +55,10 @@ class SessionRecord(TypedDict):
     agentId: str | None
     agentOffline: bool
     isolation: str | None
+    sleep: str | None
+    outdated: bool
+    size: str | None
+    folders: list[SessionFolder]
     resources: Resources
     ports: list[dict[str, Any]]
     sharedWith: SharedWith
@@ -62,6 +73,7 @@ class SessionRecord(TypedDict):
     onHostLost: str
     exclusive: bool
     idleTimeout: str | None
+    stopAfter: str | None
     maxSessionDuration: str | None
     drainDeadline: str | None
     persistentHome: bool

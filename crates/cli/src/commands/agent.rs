@@ -7,7 +7,7 @@ use regent_client::{Client, SessionFilter};
 use regent_types::Code;
 use regent_types::agent::{Agent, AgentStatus, Capacity, DrainAgent, RegisterAgent, SchedulingState};
 use regent_types::duration::HumanDuration;
-use regent_types::session::Session;
+use regent_types::session::{Session, SessionState};
 use regent_types::{AgentId, Cpu, Memory, ReplicaName, UserName};
 
 use crate::output::{self, Format, or_dash};
@@ -74,7 +74,8 @@ pub(crate) enum Command {
     /// Cordon an agent and move its sessions away, or let them end.
     ///
     /// Sessions with `--on-host-lost replace` move one after another, as other agents have room. If the cluster has a store,
-    /// they take their files along, and homes without a session move, too. Other sessions stay until `--deadline`.
+    /// they take their files along, and homes without a session move, too. Hibernated sessions are stopped, and stay asleep.
+    /// Other sessions stay until `--deadline`.
     Drain {
         /// ID of the agent.
         id: AgentId,
@@ -119,7 +120,7 @@ fn label(text: &str) -> Result<(String, String), String> {
     }
 }
 
-const COLUMNS: [&str; 10] = [
+const COLUMNS: [&str; 12] = [
     "ID",
     "PLATFORM",
     "REGION",
@@ -130,6 +131,8 @@ const COLUMNS: [&str; 10] = [
     "NODE",
     "ISOLATION",
     "LAST HEARTBEAT",
+    "GPUS",
+    "FOLDERS",
 ];
 
 fn row(a: &Agent) -> Vec<String> {
@@ -157,6 +160,8 @@ fn row(a: &Agent) -> Vec<String> {
         or_dash(a.node.as_ref()),
         a.isolation.map_or("-", |isolation| isolation.as_str()).to_owned(),
         or_dash(a.last_heartbeat.map(output::age).as_ref()),
+        output::used_of(&a.allocated.gpu, a.capacity.gpu.as_ref()),
+        a.folders.join(","),
     ]
 }
 
@@ -197,7 +202,9 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                     max_sessions,
                     cpu,
                     memory,
+                    gpu: None,
                 },
+                folders: Vec::new(),
                 labels: labels.into_iter().collect(),
                 allowed_users: sets_access.then_some(users),
                 allowed_groups: sets_access.then_some(groups),
@@ -246,12 +253,13 @@ pub(crate) async fn drain(
         ));
     }
     while wait && agent.drain.as_ref().is_none_or(|drain| !drain.complete) {
-        let Some(drain) = agent.drain else {
+        let Some(drain) = agent.drain.take() else {
             anyhow::bail!("the drain of agent {id} was cancelled")
         };
         let mut lines = vec![format!(
             "sessions left: {}; homes left: {}",
-            agent.allocated.sessions, drain.homes
+            sessions_on(&agent),
+            drain.homes
         )];
         if deadline.is_none() && agent.allocated.sessions > 0 {
             lines.push(
@@ -268,7 +276,7 @@ pub(crate) async fn drain(
         shown = lines;
         agent = client.agent(id).await?;
         // Sessions that leave before the deadline have moved, or were ended by their owners.
-        if is_early() && agent.allocated.sessions as usize != at_deadline.len() {
+        if is_early() && sessions_on(&agent) as usize != at_deadline.len() {
             let remaining = client.all_sessions(&live).await?;
             if is_early() {
                 at_deadline = remaining;
@@ -279,7 +287,12 @@ pub(crate) async fn drain(
     Ok(agent)
 }
 
-/// Fails if a drain has ended one of these sessions, or has left it without an agent.
+/// Returns the number of sessions of an agent, including stopped ones.
+pub(crate) fn sessions_on(agent: &Agent) -> u32 {
+    agent.allocated.sessions + agent.allocated.stopped
+}
+
+/// Fails if a drain has ended one of these sessions, or has left it waiting for an agent.
 async fn require_moved(client: &Client, sessions: &[Session]) -> anyhow::Result<()> {
     let mut count = 0;
     for before in sessions {
@@ -287,7 +300,8 @@ async fn require_moved(client: &Client, sessions: &[Session]) -> anyhow::Result<
             Err(error) if error.code() == Some(Code::SessionNotFound) => continue,
             found => found?,
         };
-        if now.id == before.id && (now.state.is_final() || now.agent_id.is_none()) {
+        let is_waiting = now.agent_id.is_none() && now.state != SessionState::Hibernated;
+        if now.id == before.id && (now.state.is_final() || is_waiting) {
             output::note(&format!(
                 "session {} of {} is {}: {}",
                 now.name,

@@ -263,12 +263,14 @@ pub(crate) async fn remove(client: &Client, id: NodeId) -> anyhow::Result<Cluste
 }
 
 fn show_quota(quota: &Quota, format: Format) -> anyhow::Result<()> {
-    output::record(format, quota, &["SESSIONS", "CPU", "MEMORY", "DISK"], |quota| {
+    let columns = ["SESSIONS", "CPU", "MEMORY", "DISK", "GPUS"];
+    output::record(format, quota, &columns, |quota| {
         vec![
             or_dash(quota.sessions.as_ref()),
             or_dash(quota.cpu.as_ref()),
             or_dash(quota.memory.as_ref()),
             or_dash(quota.disk.as_ref()),
+            or_dash(quota.gpu.as_ref()),
         ]
     })
 }

@@ -72,7 +72,7 @@ pub(crate) enum Command {
     },
     /// Replace the files of a home by those of a snapshot, and restart its session.
     ///
-    /// The current files become the snapshot `before-revert-TIME`.
+    /// The current files become the snapshot `before-revert-TIME`. A hibernated session is stopped, and stays asleep.
     Revert {
         #[command(flatten)]
         home: HomeArgs,

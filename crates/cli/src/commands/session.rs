@@ -29,6 +29,10 @@ Examples:
   regent session create demo --label disk=ssd          Choose the agent by label
   regent session create demo --name web --env A=b      Choose the name, and set an environment variable";
 
+const RESTART_HELP: &str = "\
+--size, --cpu, --memory, --gpu, --disk and --param imply --update. An update keeps your other choices,
+except that --size replaces CPU, memory and GPUs. If it is refused, the session runs on.";
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Create a session from a template.
@@ -67,22 +71,13 @@ pub(crate) enum Command {
     /// Measure CPU, memory, disk space and processes of running sessions.
     Top(TopArgs),
     /// Start the programs of sessions again, with the same names, addresses and files; also after a failure.
-    Restart {
-        #[command(flatten)]
-        args: ActionArgs,
-        /// Start with a new, empty home, if necessary on another agent. `regent home list` shows the previous one.
-        #[arg(long)]
-        empty_home: bool,
-        /// Do not wait for an offline agent, and continue elsewhere from the last save. The old program may still run there.
-        #[arg(long, conflicts_with = "empty_home")]
-        from_save: bool,
-    },
+    Restart(RestartArgs),
     /// End sessions and delete their files. Persistent homes stay.
     #[command(alias = "stop")]
     Delete(ActionArgs),
-    /// Suspend sessions until they are woken.
+    /// Pause or stop sessions until they are woken. Also cancels a wake that waits for room.
     Hibernate(ActionArgs),
-    /// Resume hibernated sessions.
+    /// Resume hibernated sessions. They wait if there is no room.
     Wake(ActionArgs),
     /// Change the tags and time limits of a session.
     Set {
@@ -146,6 +141,60 @@ pub(crate) struct ShareArgs {
     group: Option<String>,
 }
 
+/// Flags of `regent session restart`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = RESTART_HELP)]
+pub(crate) struct RestartArgs {
+    #[command(flatten)]
+    action: ActionArgs,
+    /// Start with a new, empty home, if necessary on another agent. `regent home list` shows the previous one.
+    #[arg(long, conflicts_with_all = ["update", "parameters", "ResourceArgs"])]
+    empty_home: bool,
+    /// Do not wait for an offline agent, and continue elsewhere from the last save. The old program may still run there.
+    #[arg(long, conflicts_with_all = ["empty_home", "update", "parameters", "ResourceArgs"])]
+    from_save: bool,
+    /// Use the current version of the template, if necessary on another agent.
+    #[arg(long)]
+    update: bool,
+    #[command(flatten)]
+    amounts: ResourceArgs,
+    /// New value for a parameter of the template; repeatable.
+    #[arg(long = "param", value_name = "NAME=VALUE", value_parser = pair)]
+    parameters: Vec<(String, String)>,
+}
+
+/// Flags that choose the resources of a session.
+#[derive(Debug, clap::Args)]
+struct ResourceArgs {
+    /// Size that the template offers; `regent template list` shows them.
+    #[arg(long, value_name = "NAME")]
+    size: Option<String>,
+    /// Limit of CPU instead of the template's, such as 2 or 500m.
+    #[arg(long)]
+    cpu: Option<Cpu>,
+    /// Memory instead of the template's, such as 512Mi or 2Gi.
+    #[arg(long, value_name = "SIZE", value_parser = memory_size::parse)]
+    memory: Option<Memory>,
+    /// Number of GPUs instead of the template's.
+    #[arg(long, value_name = "N")]
+    gpu: Option<u32>,
+    /// Limit of disk space instead of the template's, such as 5Gi. Above it, the session fails and keeps its files.
+    #[arg(long, value_name = "SIZE", value_parser = memory_size::parse)]
+    disk: Option<Memory>,
+}
+
+impl ResourceArgs {
+    fn resources(&self) -> Resources {
+        Resources {
+            memory: self.memory,
+            cpu: self.cpu,
+            cpu_request: None,
+            disk: self.disk,
+            gpu: self.gpu,
+        }
+    }
+}
+
 /// Flags of `regent session create`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = CREATE_HELP)]
@@ -167,15 +216,8 @@ pub(crate) struct CreateArgs {
     /// Owner of the session [default: the authenticated user].
     #[arg(long, value_name = "NAME")]
     user: Option<UserName>,
-    /// CPU, such as 2 or 500m [default: from the template].
-    #[arg(long)]
-    cpu: Option<Cpu>,
-    /// Memory, such as 512Mi or 2Gi [default: from the template].
-    #[arg(long, value_name = "SIZE", value_parser = memory_size::parse)]
-    memory: Option<Memory>,
-    /// Limit of disk space, such as 5Gi. Above it, the session fails and keeps its files [default: from the template].
-    #[arg(long, value_name = "SIZE", value_parser = memory_size::parse)]
-    disk: Option<Memory>,
+    #[command(flatten)]
+    amounts: ResourceArgs,
     /// Tag for finding the session; repeatable.
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
@@ -211,7 +253,7 @@ pub(crate) struct CreateArgs {
     /// Require an agent with this label; repeatable.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = pair)]
     labels: Vec<(String, String)>,
-    /// Queue the session if no agent has capacity, instead of failing.
+    /// Queue the session if no agent has capacity, instead of failing [default: from the template].
     #[arg(long)]
     queue: bool,
     /// Wait until the session runs or has completed; fail if it cannot run.
@@ -306,21 +348,16 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         }
         Command::Describe { name } => session_status::describe(client, &name, format).await,
         Command::Top(args) => session_status::top(client, args, format).await,
-        Command::Restart {
-            args,
-            empty_home,
-            from_save,
-        } => {
-            session_actions::run(
-                client,
-                Action::Restart(RestartSession {
-                    empty_home,
-                    from_save,
-                }),
-                args,
-                format,
-            )
-            .await
+        Command::Restart(args) => {
+            let how = RestartSession {
+                empty_home: args.empty_home,
+                from_save: args.from_save,
+                update: args.update,
+                resources: args.amounts.resources(),
+                size: args.amounts.size,
+                parameters: args.parameters.into_iter().collect(),
+            };
+            session_actions::run(client, Action::Restart(&how), args.action, format).await
         }
         Command::Delete(args) => session_actions::run(client, Action::Delete, args, format).await,
         Command::Hibernate(args) => session_actions::run(client, Action::Hibernate, args, format).await,
@@ -408,36 +445,67 @@ async fn create_or_find(client: &Client, request: &CreateSession) -> anyhow::Res
             if (&found.user, &found.template) == (&owner, &request.template)
                 && !(found.state.is_final() || found.state == SessionState::Terminating) =>
         {
-            let is_same_home = match (&request.home, request.persistent_home) {
-                (Some(home), _) => found.home.as_ref() == Some(home),
-                (None, Some(true)) => found.home == Some((&found.template).into()),
-                (None, Some(false)) => found.home.is_none(),
-                (None, None) => true,
-            };
-            let home =
-                (found.home.as_ref()).map_or("a temporary home".to_owned(), |home| format!("home {home}"));
-            anyhow::ensure!(
-                is_same_home,
-                "session {name} already exists with {home}; choose another name"
-            );
-            anyhow::ensure!(
-                request.resources.disk.is_none() || request.resources.disk == found.resources.disk,
-                "session {name} already exists with another disk limit; that can change only after it has ended"
-            );
-            let is_same_program = found.program.as_ref().is_none_or(|program| {
-                let mut variables = request.env.iter().chain(&request.parameters);
-                variables.all(|(name, value)| program.env.get(name) == Some(value))
-                    && request.image.as_ref().is_none_or(|image| *image == program.image)
-                    && request.args.as_ref().is_none_or(|args| *args == program.args)
-            });
-            anyhow::ensure!(
-                is_same_program,
-                "session {name} already exists with other variables, arguments or another image; choose another name"
-            );
+            require_same_settings(request, &found)?;
+            if !request.placement.is_empty() {
+                output::note(&format!(
+                    "session {name} already exists; --platform, --region and --label do not move it"
+                ));
+            }
             Ok(found)
         }
         _ => Err(error.into()),
     }
+}
+
+/// Fails if a request names a setting that the existing session lacks, and says how to change it.
+fn require_same_settings(request: &CreateSession, found: &Session) -> anyhow::Result<()> {
+    fn agrees<T: PartialEq + Copy>(wanted: Option<T>, actual: Option<T>) -> bool {
+        wanted.is_none() || wanted == actual
+    }
+    let name = &found.name;
+    let program = found.program.as_ref();
+    let has_variable =
+        |(key, value): (&String, &String)| program.is_none_or(|p| p.env.get(key) == Some(value));
+
+    let is_same_home = match (&request.home, request.persistent_home) {
+        (Some(home), _) => found.home.as_ref() == Some(home),
+        (None, Some(true)) => found.home == Some((&found.template).into()),
+        (None, Some(false)) => found.home.is_none(),
+        (None, None) => true,
+    };
+    let home = (found.home.as_ref()).map_or("a temporary home".to_owned(), |home| format!("home {home}"));
+    anyhow::ensure!(
+        is_same_home,
+        "session {name} already exists with {home}; choose another name"
+    );
+    anyhow::ensure!(
+        request.env.iter().all(has_variable)
+            && program.is_none_or(|p| agrees(request.image.as_ref(), Some(&p.image)))
+            && program.is_none_or(|p| agrees(request.args.as_ref(), Some(&p.args))),
+        "session {name} already exists with other variables, arguments or another image; choose another name"
+    );
+    anyhow::ensure!(
+        agrees(request.restart, Some(found.restart))
+            && agrees(request.on_host_lost, Some(found.on_host_lost))
+            && agrees(request.exclusive, Some(found.exclusive)),
+        "session {name} already exists with another --restart, --on-host-lost or --exclusive; choose another name"
+    );
+    anyhow::ensure!(
+        agrees(request.size.as_ref(), found.size.as_ref())
+            && agrees(request.resources.cpu, found.resources.cpu)
+            && agrees(request.resources.memory, found.resources.memory)
+            && agrees(request.resources.disk, found.resources.disk)
+            && agrees(request.resources.gpu, found.resources.gpu.or(Some(0)))
+            && request.parameters.iter().all(has_variable),
+        "session {name} already exists with other resources or parameters; pass them to `regent session restart {name} --update`"
+    );
+    anyhow::ensure!(
+        agrees(request.idle_timeout, found.idle_timeout)
+            && agrees(request.max_session_duration, found.max_session_duration)
+            && request.tags.iter().all(|tag| found.tags.contains(tag)),
+        "session {name} already exists with other tags or time limits; pass them to `regent session set {name}`"
+    );
+    Ok(())
 }
 
 fn body(create: CreateArgs) -> CreateSession {
@@ -448,11 +516,8 @@ fn body(create: CreateArgs) -> CreateSession {
     body.env = create.env.into_iter().collect();
     body.parameters = create.parameters.into_iter().collect();
     body.user = create.user;
-    body.resources = Resources {
-        memory: create.memory,
-        disk: create.disk,
-        cpu: create.cpu,
-    };
+    body.resources = create.amounts.resources();
+    body.size = create.amounts.size;
     body.persistent_home = create.persistent_home;
     body.home = create.home;
     body.restart = create.restart;

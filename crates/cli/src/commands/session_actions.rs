@@ -28,19 +28,17 @@ pub(crate) struct ActionArgs {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Action {
-    Restart(RestartSession),
+pub(super) enum Action<'a> {
+    Restart(&'a RestartSession),
     Delete,
     Hibernate,
     Wake,
 }
 
-impl Action {
+impl Action<'_> {
     async fn request(self, client: &Client, name: &SessionName) -> Result<SessionAction, Error> {
         match self {
-            Self::Restart(how) if how.from_save => client.restart_session_from_save(name).await,
-            Self::Restart(how) if how.empty_home => client.restart_session_with_empty_home(name).await,
-            Self::Restart(_) => client.restart_session(name).await,
+            Self::Restart(how) => client.restart_session_with(name, how).await,
             Self::Delete => client.delete_session(name).await,
             Self::Hibernate => client.hibernate_session(name).await,
             Self::Wake => client.wake_session(name).await,
@@ -57,6 +55,7 @@ impl Action {
                 SessionState::Running => (!session.agent_offline).then_some(true),
                 // Without an exit, it was deleted or ended, possibly before it ran.
                 SessionState::Terminated => Some(session.exit.is_some()),
+                // A failed or cancelled wake ends as `hibernated`.
                 _ => (state == SessionState::Terminating || !state.is_transitional()).then_some(false),
             },
         }
@@ -66,7 +65,7 @@ impl Action {
 /// Requests an action for all sessions, and then waits for each if the flags say so.
 pub(super) async fn run(
     client: &Client,
-    action: Action,
+    action: Action<'_>,
     args: ActionArgs,
     format: Format,
 ) -> anyhow::Result<()> {
@@ -132,7 +131,7 @@ pub(super) async fn await_start(client: &Client, session: Session, format: Forma
 /// Waits for the outcome of an action, and adds the session to `sessions`. Prints each new reason for a long wait.
 async fn wait(
     client: &Client,
-    action: Action,
+    action: Action<'_>,
     name: &SessionName,
     id: SessionId,
     began: Instant,

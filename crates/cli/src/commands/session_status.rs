@@ -7,7 +7,7 @@ use futures::{StreamExt as _, stream};
 use regent_client::{Client, SessionFilter};
 use regent_types::agent::Isolation;
 use regent_types::observe::{SessionUsage, TimelineEntry};
-use regent_types::session::{Resources, Session, SessionExit, SessionState};
+use regent_types::session::{Resources, Session, SessionExit, SessionState, Sleep};
 use regent_types::stream::PortTarget;
 use regent_types::template::HealthCheck;
 use regent_types::{AgentId, Code, Cpu, Memory, SessionName, Time, UserName};
@@ -129,7 +129,7 @@ pub(super) async fn describe(client: &Client, name: &SessionName, format: Format
         };
         return output::record(format, &description, &["NAME"], |_| vec![name.to_string()]);
     }
-    for (label, value) in fields(&session, &usage) {
+    for (label, value) in [fields(&session, &usage), settings(&session)].concat() {
         if let Some(value) = value.filter(|value| !value.is_empty()) {
             output::line(format!("{label:<14}{value}"))?;
         }
@@ -180,13 +180,15 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
     } else {
         None
     };
-    let exclusive = if s.exclusive { ", exclusive" } else { "" };
+    let update = format!("`regent session restart {} --update` applies the changes", s.name);
     vec![
         ("Name", Some(s.name.to_string())),
         ("Id", Some(s.id.to_string())),
         ("User", Some(s.user.to_string())),
         ("Template", Some(s.template.to_string())),
+        ("Outdated", s.outdated.then_some(update)),
         ("State", Some(state(s).to_owned())),
+        ("Program", s.sleep.map(sleep)),
         ("Reason", Some(s.reason.clone())),
         ("Agent", agent),
         ("Address", s.status.url.clone()),
@@ -204,13 +206,27 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
         ),
         ("Created", Some(ago(s.created_at))),
         ("Last used", s.status.last_activity.map(ago)),
+        ("Size", s.size.clone()),
         ("CPU", of(cpu, s.resources.cpu.map(millis))),
+        ("CPU request", s.resources.cpu_request.map(millis)),
         ("Memory", of(memory, s.resources.memory.map(size))),
+        ("GPUs", s.resources.gpu.map(|count| count.to_string())),
         ("Disk", of(disk.clone(), s.resources.disk.map(size)).or(disk)),
         ("Processes", used.map(|used| used.processes.to_string())),
         ("Not measured", failure.cloned()),
         ("CPU limit", reported("cpuLimit")),
         ("Memory limit", reported("memoryLimit")),
+    ]
+}
+
+/// Returns the rest of a description: policies, files and guests.
+fn settings(s: &Session) -> Vec<(&'static str, Option<String>)> {
+    let exclusive = if s.exclusive { ", exclusive" } else { "" };
+    let folders = s.folders.iter().map(|folder| {
+        let access = if folder.writable { "writable" } else { "read-only" };
+        format!("{} ({access}, not saved)", folder.name)
+    });
+    vec![
         (
             "Restarts",
             Some(format!("{} (policy: {})", s.restarts, s.restart.as_str())),
@@ -221,6 +237,10 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
             Some(format!("{}{exclusive}", s.on_host_lost.as_str())),
         ),
         ("Idle timeout", s.idle_timeout.map(|timeout| timeout.to_string())),
+        (
+            "Stop after",
+            s.stop_after.map(|pause| format!("a pause of {pause}")),
+        ),
         (
             "Max duration",
             s.max_session_duration.map(|limit| limit.to_string()),
@@ -245,6 +265,7 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
             s.files_kept_until.map(|time| format!("until {time}")),
         ),
         ("Files saved", s.saved_at.map(|time| time.to_string())),
+        ("Folders", Some(folders.collect::<Vec<_>>().join(", "))),
         ("Tags", Some(s.tags.join(", "))),
         ("Shared with", guests(s)),
     ]
@@ -264,6 +285,12 @@ pub(super) const COLUMNS: [&str; 8] = [
 ];
 
 pub(super) fn row(s: &Session) -> Vec<String> {
+    let notes = [
+        s.sleep.map(sleep).filter(|word| !s.reason.starts_with(word)),
+        (!s.reason.is_empty()).then(|| s.reason.clone()),
+        s.files_kept_until.map(|time| format!("files kept until {time}")),
+        s.outdated.then(|| "outdated".to_owned()),
+    ];
     vec![
         s.name.to_string(),
         s.user.to_string(),
@@ -272,12 +299,7 @@ pub(super) fn row(s: &Session) -> Vec<String> {
         output::age(s.created_at),
         or_dash(s.agent_id.as_ref()),
         or_dash(s.status.url.as_ref()),
-        match s.files_kept_until {
-            Some(time) => format!("{}; files kept until {time}", s.reason)
-                .trim_start_matches("; ")
-                .to_owned(),
-            None => s.reason.clone(),
-        },
+        notes.into_iter().flatten().collect::<Vec<_>>().join("; "),
     ]
 }
 
@@ -302,6 +324,13 @@ fn state(session: &Session) -> &'static str {
         "unreachable"
     } else {
         session.state.as_str()
+    }
+}
+
+fn sleep(sleep: Sleep) -> String {
+    match sleep {
+        Sleep::Paused => "paused".to_owned(),
+        Sleep::Stopped => "stopped".to_owned(),
     }
 }
 

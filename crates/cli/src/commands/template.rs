@@ -48,7 +48,9 @@ pub(crate) enum Command {
     },
 }
 
-const COLUMNS: [&str; 7] = ["NAME", "BUILT-IN", "IMAGE", "COMMAND", "CPU", "MEMORY", "AGE"];
+const COLUMNS: [&str; 8] = [
+    "NAME", "BUILT-IN", "IMAGE", "COMMAND", "CPU", "MEMORY", "AGE", "SIZES",
+];
 /// Characters of a command that a table shows.
 const MAX_COMMAND_CHARS: usize = 40;
 
@@ -64,14 +66,17 @@ fn row(t: &Template) -> Vec<String> {
     if let Some((end, _)) = command.char_indices().nth(MAX_COMMAND_CHARS) {
         command.replace_range(end.., "...");
     }
+    let first = spec.sizes.first().map(|size| size.resources).unwrap_or_default();
+    let sizes: Vec<_> = spec.sizes.iter().map(|size| size.name.as_str()).collect();
     vec![
         t.name.to_string(),
         t.built_in.to_string(),
         or_dash(image),
         or_dash((!command.is_empty()).then_some(&command)),
-        or_dash(spec.default_resources.cpu.as_ref()),
-        or_dash(spec.default_resources.memory.as_ref()),
+        or_dash(first.cpu.or(spec.default_resources.cpu).as_ref()),
+        or_dash(first.memory.or(spec.default_resources.memory).as_ref()),
         output::age(t.created_at),
+        sizes.join(","),
     ]
 }
 

@@ -80,10 +80,10 @@ pub(crate) enum Command {
 /// Limits on all sessions of a user together.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(crate) struct QuotaArgs {
-    /// Maximum number of sessions [default: the default quota, or 1000; operators have no limit].
+    /// Maximum number of sessions that are not stopped [default: the default quota, or 1000; operators have no limit].
     #[arg(long, value_name = "N")]
     sessions: Option<u32>,
-    /// Maximum CPU of all sessions, such as 4 or 500m [default: the default quota, or unlimited].
+    /// Maximum CPU that all sessions reserve, such as 4 or 500m [default: the default quota, or unlimited].
     #[arg(long)]
     cpu: Option<Cpu>,
     /// Maximum memory of all sessions, such as 8Gi [default: the default quota, or unlimited].
@@ -92,6 +92,9 @@ pub(crate) struct QuotaArgs {
     /// Maximum disk space of all sessions and homes, such as 50Gi [default: the default quota, or unlimited].
     #[arg(long, value_name = "SIZE", value_parser = memory_size::parse)]
     disk: Option<Memory>,
+    /// Maximum number of GPUs of all sessions [default: the default quota, or unlimited].
+    #[arg(long, value_name = "N")]
+    gpu: Option<u32>,
 }
 
 impl From<QuotaArgs> for Quota {
@@ -101,6 +104,7 @@ impl From<QuotaArgs> for Quota {
             cpu: args.cpu,
             memory: args.memory,
             disk: args.disk,
+            gpu: args.gpu,
         }
     }
 }
@@ -112,8 +116,8 @@ fn role(text: &str) -> Result<Role, String> {
         .ok_or_else(|| "unknown role: use user, operator or admin".to_owned())
 }
 
-const COLUMNS: [&str; 9] = [
-    "NAME", "ROLE", "SESSIONS", "CPU", "MEMORY", "DISK", "AGE", "PROVIDER", "GROUPS",
+const COLUMNS: [&str; 10] = [
+    "NAME", "ROLE", "SESSIONS", "CPU", "MEMORY", "DISK", "GPUS", "AGE", "PROVIDER", "GROUPS",
 ];
 
 fn row(u: &User) -> Vec<String> {
@@ -127,6 +131,7 @@ fn row(u: &User) -> Vec<String> {
             &output::or_dash(u.used.disk.as_ref()),
             u.quota.disk.map(|max| max.to_string()).as_ref(),
         ),
+        output::used_of(&u.used.gpu, u.quota.gpu.as_ref()),
         output::age(u.created_at),
         output::or_dash(u.provider.as_ref()),
         u.groups.join(","),

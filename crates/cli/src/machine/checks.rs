@@ -89,8 +89,11 @@ impl Checks {
             match TcpListener::bind(address) {
                 Ok(port) => self.ports.push(port),
                 Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable => {
-                    self.fail(format!("this machine does not have the address {}: correct --address; \
-                         behind NAT, use a host name", address.ip()));
+                    self.fail(format!(
+                        "this machine does not have the address {}: correct --address; \
+                         behind NAT, use a host name",
+                        address.ip()
+                    ));
                 }
                 Err(error) => self.fail(format!(
                     "cannot listen on {address} ({error}): free that port, or choose another with {flag}"

@@ -180,7 +180,7 @@ async fn remove_agent(client: &Client, id: &AgentId, deadline: HumanDuration) ->
         .iter()
         .any(|agent| agent.agent_id != *id && agent.status == AgentStatus::Online);
     ensure!(
-        has_other || own.allocated.sessions == 0,
+        has_other || commands::agent::sessions_on(own) == 0,
         "no other agent could take the sessions: add another machine first"
     );
 

@@ -30,6 +30,7 @@ const DEFAULT_QUOTA: Quota = Quota {
     cpu: Some(Cpu(8_000)),
     memory: Some(Memory(16 << 30)),
     disk: None,
+    gpu: None,
 };
 
 macro_rules! embed {

@@ -151,7 +151,7 @@ fn with_new_fields(mut value: Value) -> Value {
             fields
                 .values_mut()
                 .for_each(|field| *field = with_new_fields(field.take()));
-            fields.insert("gpu".to_owned(), "1".into());
+            fields.insert("bandwidth".to_owned(), "1".into());
         }
         Value::Array(items) => items
             .iter_mut()
