@@ -21,4 +21,10 @@ spec:
         --session-socket "$(mktemp -u /tmp/code-server.XXXXXXXX)" "$HOME/project"
   ports:
     - {name: http, containerPort: 8080}
-  defaultResources: {cpu: "1", memory: 2Gi}
+  defaultResources: {disk: 10Gi}
+  sizes:
+    - {name: small, resources: {cpu: "2", cpuRequest: 250m, memory: 2Gi}}
+    - {name: medium, resources: {cpu: "2", cpuRequest: 500m, memory: 4Gi}}
+    - {name: large, resources: {cpu: "4", cpuRequest: "2", memory: 16Gi}}
+  idleTimeout: 1h
+  stopAfter: 12h

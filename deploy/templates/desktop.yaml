@@ -28,3 +28,10 @@ spec:
       exec websockify --web "$HOME/web" --unix-target "$HOME/vnc" "127.0.0.1:$PORT"
   ports:
     - {name: http, containerPort: 6080}
+  defaultResources: {disk: 10Gi}
+  sizes:
+    - {name: small, resources: {cpu: "2", cpuRequest: 100m, memory: 1Gi}}
+    - {name: medium, resources: {cpu: "2", cpuRequest: 500m, memory: 4Gi}}
+    - {name: large, resources: {cpu: "4", cpuRequest: "2", memory: 16Gi}}
+  idleTimeout: 1h
+  stopAfter: 12h

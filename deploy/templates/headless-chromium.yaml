@@ -18,4 +18,6 @@ spec:
   ports:
     # Chromium refuses other host names.
     - {name: devtools, containerPort: 9222, host: "localhost:9222"}
-  defaultResources: {cpu: "1", memory: 2Gi}
+  defaultResources: {cpu: "2", cpuRequest: 250m, memory: 2Gi, disk: 2Gi}
+  idleTimeout: 15m
+  stopAfter: 1h

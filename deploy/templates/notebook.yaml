@@ -21,4 +21,10 @@ spec:
         --IdentityProvider.token= --ServerApp.allow_remote_access=True
   ports:
     - {name: http, containerPort: 8888}
-  defaultResources: {memory: 1Gi}
+  defaultResources: {disk: 10Gi}
+  sizes:
+    - {name: small, resources: {cpu: "2", cpuRequest: 100m, memory: 1Gi}}
+    - {name: medium, resources: {cpu: "2", cpuRequest: 500m, memory: 4Gi}}
+    - {name: large, resources: {cpu: "4", cpuRequest: "2", memory: 16Gi}}
+  idleTimeout: 1h
+  stopAfter: 12h

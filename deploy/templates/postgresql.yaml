@@ -28,3 +28,4 @@ spec:
       exec $as postgres -D "$HOME/data" -h 127.0.0.1 -p "$PORT" -k ''
   ports:
     - {name: sql, containerPort: 5432, appProtocol: tcp}
+  defaultResources: {cpu: "2", cpuRequest: 250m, memory: 1Gi, disk: 20Gi}

@@ -40,3 +40,10 @@ spec:
       exec /usr/sbin/sshd -D -e -f "$ssh/sshd_config"
   ports:
     - {name: ssh, containerPort: 22, appProtocol: tcp}
+  defaultResources: {disk: 10Gi}
+  sizes:
+    - {name: small, resources: {cpu: "2", cpuRequest: 100m, memory: 1Gi}}
+    - {name: medium, resources: {cpu: "2", cpuRequest: 500m, memory: 4Gi}}
+    - {name: large, resources: {cpu: "4", cpuRequest: "2", memory: 16Gi}}
+  idleTimeout: 1h
+  stopAfter: 12h
