@@ -74,6 +74,14 @@ fn next_session_finds_its_home(dev: &Dev, first: &str, second: &str) {
     assert!(refusal.contains("exists with a temporary home"), "{refusal}");
     let refusal = dev.cli_error(&["session", "create", "idle", "--name", "load", "--env", "A=b"]);
     assert!(refusal.contains("exists with other variables"), "{refusal}");
+    for (flag, remedy) in [
+        ("--memory=2Gi", "restart load --update"),
+        ("--idle-timeout=1h", "session set load"),
+        ("--restart=always", "another name"),
+    ] {
+        let refusal = dev.cli_error(&["session", "create", "idle", "--name", "load", flag]);
+        assert!(refusal.contains(remedy), "{refusal}");
+    }
     run(dev, &format!("agent uncordon {second}"));
     run(dev, "session create idle --name web --persistent-home --wait");
     run(dev, "session create idle --name web --persistent-home");

@@ -53,7 +53,7 @@ async fn agent_without_isolation_is_shown_and_avoided() {
     let dev = Dev::single();
     dev.assert_table(&["agent", "list"], &["ISOLATION"], &["none"]);
     let api = dev.api(0);
-    for network in ["none", "public"] {
+    for network in ["none", "public", "restricted"] {
         let mut template =
             json!({ "metadata": { "name": network }, "spec": { "command": ["true"], "network": network } });
         api.post("templates", template.clone()).await.ok(201);

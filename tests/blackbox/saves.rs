@@ -56,6 +56,7 @@ async fn drain_takes_temporary_homes_along() {
     drained(&dev, "dev").await;
     assert_eq!(copies_on(&dev, "dev"), Vec::<PathBuf>::new());
     run(&dev, "session create idle --name ended");
+    run(&dev, "session wake asleep");
     for name in names {
         runs_on(&dev, name, "dev-2").await;
         assert_eq!(shell(&dev, name, "cat file"), format!("{name}\n"));

@@ -58,6 +58,16 @@ async fn files_follow_a_container() {
     eventually_matches("the deletion of all volumes", volumes, String::is_empty).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker: tests/suites/run.sh docker"]
+async fn stopped_container_wakes_on_another_agent() {
+    let engine = Engine::start();
+    let flags = ["--nodes", "1", "--agents", "2", "--runtime", "docker"];
+    let mut dev = Dev::start_with_env(&flags, &[("DOCKER_HOST", &engine.host)]);
+    apply(&dev, json!({ "baseImage": "regent-test:1" })).await;
+    crate::session_sleep::wakes_without_its_agent(&mut dev).await;
+}
+
 #[tokio::test]
 #[ignore = "needs root and Docker: tests/suites/run.sh docker"]
 async fn agent_and_template_each_allow_a_network() {
@@ -93,6 +103,13 @@ async fn agent_and_template_each_allow_a_network() {
         shell(&dev, "s", "ulimit -Hc; cat /proc/self/oom_score_adj"),
         "0\n500\n"
     );
+
+    // A restricted session does not get the networks of the agent.
+    let mut template = json!({ "metadata": { "name": "restricted" }, "spec": spec });
+    template["spec"]["network"] = "restricted".into();
+    dev.api(0).post("templates", template).await.ok(201);
+    run(&dev, "session create restricted --name r --wait");
+    assert_eq!(shell(&dev, "r", script), "1\n1\n0\n");
 }
 
 #[tokio::test]

@@ -1,5 +1,7 @@
 //! The promise of `docs/operations/stores.md` on three separate machines: any one can be lost while the status says so.
 
+mod turns;
+
 use std::collections::BTreeMap;
 use std::process::Command;
 

@@ -99,7 +99,7 @@ select_covered() {
       ;;
     failover)
       covers=(crates/agent/src/{execute/exclusive,host_lease} crates/agent-docker/src/exclusive crates/agent-process/src/{guard,sandbox.rs,shim}
-        crates/linux/src/{deadlines,permits,watchdog} crates/state/src/sessions/{exclusive,hosts,lifecycle,placement}
+        crates/linux/src/{deadlines,permits,watchdog} crates/state/src/sessions/{exclusive,hosts,lifecycle,loss_policy,placement}
         tests/blackbox/exclusive tests/suites/failover tests/support/harness/src/{copies,disk})
       ;;
     go) covers=(clients/{go,vectors} crates/server/src/{leases,http/leases} crates/types/src/lease) ;;
@@ -111,7 +111,7 @@ select_covered() {
       ;;
     machines)
       covers=(crates/server/src/{status/{saves,tolerance},stores,timers/{manifests,mirrors,stores}} crates/state/src/homes/saves/{manifests,stores}
-        tests/suites/machines tests/support/harness/src/{machine,team})
+        crates/state/src/sessions/sleep tests/suites/machines tests/support/harness/src/{machine,team})
       ;;
     openapi)
       covers=(crates/server/src/{api/openapi,http,streams} crates/types/src tests/suites/openapi)
@@ -224,7 +224,10 @@ suite_helm() {
 suite_docker() {
   install_packages busybox-static docker.io gcc iproute2 iptables libc6-dev nftables procps python3 runsc util-linux
   # The longest tests of the runtime are in the suite `engines`.
-  run_tests "${1:-4}" 'test(/^suites::docker::/) or (binary(docker) and not test(/^suites::/))'
+  local skipped='^suites::'
+  # The engine of Debian 12 has no CDI.
+  [ -n "${REGENT_TEST_DOCKER_BIN-}" ] || skipped+='|^gpus::cdi_'
+  run_tests "${1:-4}" "test(/^suites::docker::/) or (binary(docker) and not test(/$skipped/))"
 }
 
 suite_docker_new() {

@@ -12,6 +12,7 @@ spec:
   colour: blue
   allowEnv: false
   allowExec: false
+  sizes: [{name: small, resources: {cpu: 250m, memory: 256Mi}}, {name: large, resources: {memory: 1Gi}}]
   parameters: [{name: YEAR, description: Year of the accounts}, {name: CURRENCY, default: EUR, choices: [CHF, EUR]}]
   command: [sh, -c, 'echo "$YEAR in $CURRENCY"; exec python3 -m http.server --bind 127.0.0.1 "$PORT"']
   ports: [{name: sql, containerPort: 5432, appProtocol: tcp}]
@@ -83,6 +84,7 @@ await test('everyday', async (page) => {
 
   // The form and the session show only what the template allows.
   await page.getByLabel('Name', { exact: true }).fill('books');
+  await page.getByLabel('Size').selectOption('large');
   await page.getByLabel('CPU cores').fill('0.25');
   await page.getByLabel('Memory in GiB').fill('0.5');
   await page.getByLabel('YEAR').fill('2026');
@@ -105,6 +107,16 @@ await test('everyday', async (page) => {
 
   await tab('Log').click();
   await page.getByText('2026 in CHF').waitFor();
+
+  // A changed template marks the session. An update applies it, with another size.
+  await tab('Details').click();
+  await must('PUT', '/templates/database', { ...stored, spec: { ...stored.spec, env: [{ name: 'PATCH', value: '1' }] } });
+  await page.getByText('Update applies that.').waitFor();
+  await button('Update books').click();
+  await page.getByLabel('Size').selectOption('small');
+  await button('Update session').click();
+  await fact('Size').getByText('small: 0.25 cores, 256 MiB').waitFor();
+  await page.getByText('Update applies that.').waitFor({ state: 'detached' });
 
   // A shell survives other tabs and the button Back.
   for (const session of [{ name: 'web', persistentHome: false }, { name: 'spare', home: 'drafts' }]) {

@@ -4,14 +4,14 @@
 //! all packets, so the others notice its loss only by their timeouts.
 
 use std::path::PathBuf;
-use std::process::Output;
+use std::process::{Command, Output};
 
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::machine::{Machine, STORE};
 use crate::network::{Cut, Network};
-use crate::{eventually_matches, regent_command, require_programs, require_sandbox};
+use crate::{WAIT_TIMEOUT, eventually_matches, regent, regent_command, require_programs, require_sandbox};
 
 pub const MACHINES: usize = 3;
 /// Host of the operator.
@@ -216,6 +216,22 @@ impl Team {
             .env("REGENT_TOKEN", TOKEN)
             .env("NO_PROXY", "*");
         self.network.on(LAPTOP, &command).output().unwrap()
+    }
+
+    /// Runs `regent` with the token of a user, and returns its output. It must succeed within [`WAIT_TIMEOUT`].
+    #[track_caller]
+    pub fn run_as(&self, token: &str, args: &[&str]) -> String {
+        let mut command = Command::new("timeout");
+        command
+            .arg(WAIT_TIMEOUT.as_secs().to_string())
+            .arg(regent())
+            .args(args)
+            .env("REGENT_URL", self.urls())
+            .env("REGENT_TOKEN", token)
+            .env("NO_PROXY", "*");
+        let output = self.network.on(LAPTOP, &command).output().unwrap();
+        assert!(output.status.success(), "{args:?}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
     }
 
     #[track_caller]
