@@ -63,6 +63,7 @@ def assert_nothing_is_left(rack):
               # A program that has ended with its machine has no exit record. The agent removes its log after 24 real hours.
               session=/var/lib/regent-agent/sessions/$(basename "$path" .lock)
               [[ -e $session/launch.json && ! -e $session/exit.json ]] || echo "$path"
+              grep -lsFf /proc/sys/kernel/random/boot_id "$session/launch.json" || true
             done
             find /var/lib/regent-agent/trash -mindepth 1
             find /var/lib/regent-agent/{homes,temporary} -mindepth 2
