@@ -123,6 +123,28 @@ async fn id_token_with_fewer_claims_raises_no_role() {
     assert!(!shell.expect("whoami", 0, "lacks claims").contains("operator"));
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn id_token_with_fewer_claims_keeps_the_quota() {
+    let dev = Dev::single();
+    let admin = dev.api(0);
+    let issuer = Issuer::start().await;
+    let shell = signed_in(&dev, &issuer).await;
+    let mut spec = issuer.spec(json!({ "skipUserinfo": true }));
+    spec["rules"] = json!([
+        { "claims": { "groups": "staff" }, "role": "user", "quota": { "sessions": 1 } },
+        { "claims": { "email": "*@example.org" }, "role": "user", "quota": { "sessions": 9 } },
+    ]);
+    admin.put("identity-providers/corp", spec).await.ok(200);
+
+    for (groups, sessions) in [(json!(["staff"]), 1), (Value::Null, 1), (json!([]), 9)] {
+        grant(&issuer, json!({ "groups": groups }), "refresh-2");
+        shell.make_renewal_due();
+        assert!(!shell.expect("whoami", 0, "carol").contains("failed to renew"));
+        let user = admin.get("users/carol").await.ok(200);
+        assert_eq!(user["quota"]["sessions"], sessions, "{groups}");
+    }
+}
+
 #[tokio::test]
 async fn running_command_renews_a_password_login() {
     let dev = Dev::single();

@@ -264,10 +264,13 @@ async fn renew(app: &AppState, body: &auth::RenewLogin) -> Result<Response> {
             app.propose_own(Operation::EndRenewal(token.id.clone())).await?;
             return Err(refused(format!("provider {} refused the renewal", provider.name)));
         };
-        let renewed = account_of_person(app, &provider, &grant.claims).await?;
+        let mut renewed = account_of_person(app, &provider, &grant.claims).await?;
         // A refreshed ID token can have fewer claims than the first one, so that a later rule applies.
-        if renewed.raises_role_of(user) && !are_conclusive(&provider.spec, &grant.claims) {
-            return Err(refused("the renewal lacks claims that a higher role needs"));
+        if !are_conclusive(&provider.spec, &grant.claims) {
+            if renewed.raises_role_of(user) {
+                return Err(refused("the renewal lacks claims that a higher role needs"));
+            }
+            renewed.account.quota = account.quota;
         }
         verified = Some(renewed);
         refresh_token = grant.refresh_token.unwrap_or(refresh_token);
