@@ -100,7 +100,7 @@ fn of_homes(state: &State) -> Vec<Finding> {
         add(
             ProblemCode::HomeUnknown,
             home,
-            "has no known owner, so no session can use it",
+            "has no known owner, so no session can use it; a user of that name may be another person",
         );
     }
     found

@@ -39,6 +39,19 @@ fn new_user_of_the_same_name_gets_no_home_and_no_timer_deletes_it() {
     assert_eq!((home.state, home.user_id), (HomeState::Unknown, None));
 }
 
+/// Regression: the home became unknown, so that operators could read it.
+#[test]
+fn new_user_of_the_same_name_does_not_stop_the_expiry() {
+    let mut past = Past::new(&format!(
+        "{END}; user eve; assign-home demo to=eve; delete-user eve"
+    ));
+    run(&mut past.world, "user eve");
+    past.read_both();
+    let home = past.world.state.home(&saves(&past.world).id).unwrap();
+    assert_eq!(home.user_id, None);
+    assert!(home.kept_until().is_some(), "{:?}", home.state);
+}
+
 #[test]
 fn home_of_a_deleted_user_continues_to_expire() {
     let common = format!("{END}; user eve; assign-home demo to=eve; delete-user eve");

@@ -116,21 +116,21 @@ fn fit_home(txn: &Txn<'_>, id: HomeId, stored: &Home) -> Home {
     }
     home.restart_retention(txn.now());
 
-    // Neither cluster has the owner, so the home of a deleted user continues to expire.
-    if home.user_id.is_none() && state.user(&home.user).is_none() {
-        home.name = HomeName::generated(home.name.as_str(), id);
-        return home;
-    }
-    // The former cluster had lost the owner, but this log may have her. If not, the next step disowns the home again.
-    if let Some(owner) = home.lost_owner.take() {
+    // Compare ids, because a user of the same name may be another person.
+    let current_user = state.user(&home.user).map(|user| user.id);
+    // The former cluster had lost the owner, but this log has her.
+    if let Some(owner) = home.lost_owner.take_if(|owner| Some(owner.user) == current_user) {
         home.user_id = Some(owner.user);
         home.name = owner.home;
         home.state = HomeState::Persistent;
     }
-    // A user of the same name may be another person.
-    let has_owner = state
-        .user(&home.user)
-        .is_some_and(|user| Some(user.id) == home.user_id);
+    // The home of a deleted user continues to expire, and only admins can read it.
+    if home.user_id.is_none() {
+        home.name = HomeName::generated(home.name.as_str(), id);
+        return home;
+    }
+
+    let has_owner = home.user_id == current_user;
     let has_session = state
         .session(&home.session)
         .is_some_and(|session| session.home.id() == Some(id));
