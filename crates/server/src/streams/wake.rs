@@ -112,7 +112,11 @@ fn failed_wake(state: &State, session: &Session) -> Option<u64> {
             Action::StartSession | Action::WakeSession | Action::HibernateSession
         )
     });
-    match changes.last()?.state {
+    let last = changes.last()?;
+    if last.action == Action::HibernateSession {
+        return None;
+    }
+    match last.state {
         CommandState::Failed { at, .. } | CommandState::Expired { at } => Some(at.0),
         _ => None,
     }

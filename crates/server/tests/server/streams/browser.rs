@@ -168,6 +168,19 @@ async fn failed_wake_is_reported_and_not_repeated_at_once() {
 }
 
 #[tokio::test]
+async fn interrupted_hibernation_is_no_failed_wake() {
+    let mut site = Site::start().await;
+    site.faults.hangs_in_hibernation.store(true, Ordering::Relaxed);
+    let path = format!("{}/hibernate", site.path());
+    site.node.put(&path, json!(null)).await.ok(202);
+    site.reboot().await;
+    site.reaches("hibernated").await;
+
+    let _visit = site.request("GET /", "Accept: text/html\r\n").await;
+    site.reaches("running").await;
+}
+
+#[tokio::test]
 async fn request_waits_for_the_restart_of_its_program() {
     let site = Site::start_with(json!({"restart": "on-failure"})).await;
     site.faults.exits.store(true, Ordering::Relaxed);

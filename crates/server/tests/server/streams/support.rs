@@ -69,13 +69,8 @@ impl Site {
     pub(crate) async fn start_on(node: Node, fields: Value) -> Self {
         let program = TcpListener::bind("127.0.0.1:0").await.unwrap();
         node.register("a").await;
-        let mut agent = node.dial("a", TOKEN).await.unwrap();
-        let hello = json!({"protocol": 3, "features": ["streams"], "runtimeId": "r", "sessions": []});
-        agent.send("hello", hello).await;
-        agent.expect("welcome").await;
         let faults = Arc::new(Faults::default());
-        let port = program.local_addr().unwrap().port();
-        let agent = tokio::spawn(serve_agent(agent, port, faults.clone()));
+        let agent = start_agent(&node, &program, faults.clone()).await;
         let session = node.create_session_with(fields).await;
         node.until(&format!("sessions/{session}"), "it runs", |s| {
             s["state"] == "running"
@@ -108,6 +103,12 @@ impl Site {
         let path = format!("{}/hibernate", self.path());
         self.node.put(&path, json!(null)).await.ok(202);
         self.reaches("hibernated").await;
+    }
+
+    /// Replaces the agent by one that has no sessions.
+    pub(crate) async fn reboot(&mut self) {
+        self.agent.abort();
+        self.agent = start_agent(&self.node, &self.program, self.faults.clone()).await;
     }
 
     /// Returns the path of a new entry link.
@@ -208,6 +209,15 @@ impl Wire {
     pub(crate) async fn closed(&mut self) {
         self.rest().await;
     }
+}
+
+async fn start_agent(node: &Node, program: &TcpListener, faults: Arc<Faults>) -> JoinHandle<()> {
+    let mut agent = node.dial("a", TOKEN).await.unwrap();
+    let hello = json!({"protocol": 3, "features": ["streams"], "runtimeId": "r", "sessions": []});
+    agent.send("hello", hello).await;
+    agent.expect("welcome").await;
+    let port = program.local_addr().unwrap().port();
+    tokio::spawn(serve_agent(agent, port, faults))
 }
 
 /// Serves commands and streams as an agent does. All streams lead to the same port.
