@@ -91,6 +91,10 @@ impl Engine {
         folder: &SessionFolder,
         launch: &LaunchRecord,
     ) -> io::Result<Option<ProcessRecord>> {
+        // The record is not synced, so a power cut can have left it empty.
+        if launch.boot != self.boot {
+            return Ok(None);
+        }
         let is_current =
             |running: &ProcessRecord| running.launch.shim == launch.shim && running.launch.boot == self.boot;
         Ok(folder.running()?.filter(is_current))
