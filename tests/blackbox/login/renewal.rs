@@ -140,7 +140,7 @@ async fn id_token_with_fewer_claims_keeps_the_quota() {
         grant(&issuer, json!({ "groups": groups }), "refresh-2");
         shell.make_renewal_due();
         assert!(!shell.expect("whoami", 0, "carol").contains("failed to renew"));
-        let user = admin.get("users/carol").await.ok(200);
+        let user = admin.with_token(&shell.token("c")).get("auth/me").await.ok(200);
         assert_eq!(user["quota"]["sessions"], sessions, "{groups}");
     }
 }
