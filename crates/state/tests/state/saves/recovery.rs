@@ -53,6 +53,15 @@ fn new_user_of_the_same_name_does_not_stop_the_expiry() {
 }
 
 #[test]
+fn trash_of_a_restored_user_does_not_expire_without_an_owner() {
+    let common = format!("{END}; assign-home demo to=bob");
+    let mut past = Past::after(&common, "trash-home demo user=bob; delete-user bob");
+    past.read_both();
+    let home = past.world.state.home(&saves(&past.world).id).unwrap();
+    assert_eq!(home.state, HomeState::Unknown);
+}
+
+#[test]
 fn home_of_a_deleted_user_continues_to_expire() {
     let common = format!("{END}; user eve; assign-home demo to=eve; delete-user eve");
     let mut past = Past::after(&common, "advance 700h; prune");

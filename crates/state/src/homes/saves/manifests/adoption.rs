@@ -124,8 +124,10 @@ fn fit_home(txn: &Txn<'_>, id: HomeId, stored: &Home) -> Home {
         home.name = owner.home;
         home.state = HomeState::Persistent;
     }
-    // The home of a deleted user continues to expire, and only admins can read it.
-    if home.user_id.is_none() {
+    // The home of a deleted user continues to expire, and only admins can read it. Only persistent homes record her id, so
+    // any other may belong to the current user, and must not expire.
+    let may_have_owner = current_user.is_some() && home.lost_owner.is_none();
+    if home.user_id.is_none() && !may_have_owner {
         home.name = HomeName::generated(home.name.as_str(), id);
         return home;
     }
