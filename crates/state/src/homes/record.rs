@@ -48,7 +48,7 @@ pub struct Home {
     pub bytes: Option<u64>,
     /// Name that it had before it was moved to the trash.
     pub former_name: Option<HomeName>,
-    /// Set while a persistent home has no owner. A restore from a backup with that user gives it back to her.
+    /// Set once the home has lost its owner. A restore from a backup with that user gives it back to her.
     pub lost_owner: Option<LostOwner>,
     /// Revision of the last `home assign`, or at which an open home became bound; 0 if neither has happened.
     pub assignment: Revision,
@@ -81,14 +81,34 @@ impl Home {
 
     /// Takes the home from an owner who is no longer in the log.
     pub(crate) fn disown(&mut self) {
-        if let Some(user) = self.user_id.take()
-            && self.state == HomeState::Persistent
-        {
+        if let Some(user) = self.user_id.take() {
             self.lost_owner = Some(LostOwner {
                 user,
                 home: self.name.clone(),
             });
+            // `return_to` recognises a home from the trash by this name, which copies and assigned homes still have.
+            if !self.is_trashed() {
+                self.former_name = None;
+            }
         }
+    }
+
+    /// Returns the user from whom [`Home::disown`] took the home.
+    pub(super) fn lost_owner_id(&self) -> Option<UserId> {
+        self.lost_owner.as_ref().map(|owner| owner.user)
+    }
+
+    /// Undoes [`Home::disown`] if it took the home from this user. The home becomes persistent, unless she had deleted it.
+    pub(super) fn return_to(&mut self, user: UserId, now: Timestamp) {
+        let Some(owner) = self.lost_owner.take_if(|owner| owner.user == user) else {
+            return;
+        };
+        self.user_id = Some(user);
+        self.name = owner.home;
+        self.state = match self.former_name {
+            Some(_) => HomeState::Trashed(now),
+            None => HomeState::Persistent,
+        };
     }
 
     /// Moves the home to the trash, and frees its name for another home.

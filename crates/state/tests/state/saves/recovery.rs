@@ -42,23 +42,68 @@ fn new_user_of_the_same_name_gets_no_home_and_no_timer_deletes_it() {
 /// Regression: the home became unknown, so that operators could read it.
 #[test]
 fn new_user_of_the_same_name_does_not_stop_the_expiry() {
-    let mut past = Past::new(&format!(
-        "{END}; user eve; assign-home demo to=eve; delete-user eve"
-    ));
-    run(&mut past.world, "user eve");
-    past.read_both();
-    let home = past.world.state.home(&saves(&past.world).id).unwrap();
-    assert_eq!(home.user_id, None);
-    assert!(home.kept_until().is_some(), "{:?}", home.state);
+    for last_step in ["timers", "trash-home demo user=eve"] {
+        let mut past = Past::new(&format!(
+            "{END}; user eve; assign-home demo to=eve; {last_step}; delete-user eve"
+        ));
+        run(&mut past.world, "user eve");
+        past.read_both();
+        past.assert_orphans(1);
+    }
 }
 
 #[test]
-fn trash_of_a_restored_user_does_not_expire_without_an_owner() {
+fn deletion_of_a_user_holds_against_a_store_that_is_read_later() {
+    for (step, homes) in [("timers", 1), ("give-up-store store-2", 2)] {
+        let common = format!("{END}; assign-home demo to=bob");
+        let mut past = Past::after(&common, "assign-home demo user=bob to=bob");
+        sync(&mut past.world, &mut past.old);
+        run(
+            &mut past.world,
+            &format!("store-read store-1; delete-user bob; {step}"),
+        );
+        sync(&mut past.world, &mut past.new);
+        past.assert_orphans(homes);
+    }
+}
+
+#[test]
+fn late_snapshot_of_a_deleted_user_stays_out_of_an_unknown_home() {
+    let common = format!("{END}; user eve; assign-home demo to=eve");
+    let mut past = Past::after(&common, "save-home demo user=eve snapshot=late; delete-user eve");
+    past.give_up_the_new_store();
+    let before = saves(&past.world).history.clone();
+    sync(&mut past.world, &mut past.new);
+    assert_eq!(saves(&past.world).history, before);
+    assert_eq!(past.homes().len(), 2);
+}
+
+#[test]
+fn restored_user_finds_her_trash() {
     let common = format!("{END}; assign-home demo to=bob");
     let mut past = Past::after(&common, "trash-home demo user=bob; delete-user bob");
     past.read_both();
-    let home = past.world.state.home(&saves(&past.world).id).unwrap();
-    assert_eq!(home.state, HomeState::Unknown);
+    run(&mut past.world, "undelete-home demo user=bob");
+    assert_eq!(past.homes(), ["demo of bob"]);
+}
+
+#[test]
+fn home_that_has_left_the_trash_does_not_return_there() {
+    let mut world = start();
+    run(&mut world, &format!("{END}; user bob"));
+    let backup = world.state.clone();
+    let id = saves(&world).id;
+    run(
+        &mut world,
+        &format!("trash-home demo; assign-home demo~{id} to=bob; delete-user bob"),
+    );
+    let mut stored = Manifests::new();
+    sync(&mut world, &mut stored);
+
+    world.restore(&backup);
+    sync(&mut world, &mut stored);
+    let home = world.state.home(&id).unwrap();
+    assert_eq!((home.user.as_str(), home.state), ("bob", HomeState::Persistent));
 }
 
 #[test]
@@ -256,6 +301,16 @@ impl Past {
     fn give_up_the_new_store(&mut self) {
         sync(&mut self.world, &mut self.old);
         run(&mut self.world, "store-read store-1; give-up-store store-2");
+    }
+
+    /// Asserts the number of homes, and that all expire without an owner. Only admins can read such homes.
+    #[track_caller]
+    fn assert_orphans(&self, count: usize) {
+        assert_eq!(self.world.state.homes().len(), count);
+        for home in self.world.state.homes().values() {
+            assert_eq!(home.user_id, None);
+            assert!(home.kept_until().is_some(), "{:?}", home.state);
+        }
     }
 
     fn homes(&self) -> Vec<String> {

@@ -15,7 +15,8 @@ use regent_types::{HomeId, HomeName};
 use super::{Manifest, ManifestRecords};
 use crate::homes::saves::snapshots::Label;
 use crate::homes::saves::{change, snapshots, stores};
-use crate::homes::{release_name, remove};
+use crate::homes::{expiring, release_name, remove};
+use crate::limits::ORPHAN_RETENTION_MS;
 use crate::record::{Folder, Home, HomeState, Mirror, OldCopy, Repository, Saves, Snapshot, StateVersion};
 use crate::state::State;
 use crate::store::tables::EventKind;
@@ -118,32 +119,36 @@ fn fit_home(txn: &Txn<'_>, id: HomeId, stored: &Home) -> Home {
 
     // Compare ids, because a user of the same name may be another person.
     let current_user = state.user(&home.user).map(|user| user.id);
-    // The former cluster had lost the owner, but this log has her.
-    if let Some(owner) = home.lost_owner.take_if(|owner| Some(owner.user) == current_user) {
-        home.user_id = Some(owner.user);
-        home.name = owner.home;
-        home.state = HomeState::Persistent;
-    }
-    // The home of a deleted user continues to expire, and only admins can read it. Only persistent homes record her id, so
-    // any other may belong to the current user, and must not expire.
-    let may_have_owner = current_user.is_some() && home.lost_owner.is_none();
-    if home.user_id.is_none() && !may_have_owner {
-        home.name = HomeName::generated(home.name.as_str(), id);
-        return home;
+    if let Some(user) = current_user {
+        home.return_to(user, txn.now());
     }
 
-    let has_owner = home.user_id == current_user;
     let has_session = state
         .session(&home.session)
         .is_some_and(|session| session.home.id() == Some(id));
-    if !has_owner || (home.is_temporary() && !has_session) {
+    let is_owner_missing = home.user_id.is_some() && home.user_id != current_user;
+    if is_owner_missing || (home.is_temporary() && !has_session) {
         home.disown();
         home.state = HomeState::Unknown;
     }
-    if home.state == HomeState::Unknown || home.name.id().is_some() {
+    // Operators can read an unknown home, but only admins that of a deleted user.
+    if home.state == HomeState::Unknown && has_deleted_owner(state, &home) {
+        home.state = expiring(txn, ORPHAN_RETENTION_MS);
+    }
+    if home.user_id.is_none() || home.name.id().is_some() {
         home.name = HomeName::generated(home.name.as_str(), id);
     }
     home
+}
+
+/// Returns true if the log keeps a home from the deletion of this home's last owner. A user who is only missing from the log
+/// may be newer than the backup.
+fn has_deleted_owner(state: &State, home: &Home) -> bool {
+    let Some(owner) = home.lost_owner_id() else {
+        return false;
+    };
+    let mut homes = state.homes().values();
+    homes.any(|other| other.lost_owner_id() == Some(owner) && other.kept_until().is_some())
 }
 
 /// Resolves a conflict of names. The other home loses its name only if the manifest has had it at a later time.
@@ -230,11 +235,12 @@ fn add_late_saves(
 
 /// Returns false if the saves of a manifest would get other readers in a home, or an expiry that they did not have.
 fn can_take_saves(home: &Home, stored: &Home) -> bool {
-    let has_same_owner = home.user_id == stored.user_id;
+    let has_same_owner = home.user_id == stored.user_id && home.lost_owner_id() == stored.lost_owner_id();
+    let adds_readers = home.state == HomeState::Unknown && stored.state != HomeState::Unknown;
     let has_same_lock = home.is_locked == stored.is_locked && home.lock_id == stored.lock_id;
     let adds_expiry = home.kept_until().is_some() && stored.kept_until().is_none();
     let keeps_binding = !stored.is_bound || (home.is_bound && home.template == stored.template);
-    has_same_owner && has_same_lock && keeps_binding && !adds_expiry
+    has_same_owner && has_same_lock && keeps_binding && !adds_readers && !adds_expiry
 }
 
 fn has_snapshot(saves: &Saves, other: &Snapshot) -> bool {
