@@ -22,6 +22,8 @@ pub(crate) struct ExitTracker {
     expected_exits: BTreeMap<SessionName, usize>,
     /// Runs that ended because the engine stopped. The control plane starts these sessions again.
     lost_with_engine: BTreeSet<RunId>,
+    /// Containers of failed starts whose removal failed too. The engine may still carry out their stop.
+    discarded: BTreeSet<String>,
     /// Containers that still ran when the engine came back, and the time until which the engine may still end them.
     running_after_restart: Option<(Instant, BTreeSet<String>)>,
 }
@@ -92,6 +94,16 @@ impl ExitTracker {
     /// Forgets a container that was removed from the engine.
     pub(crate) fn forget_container(&mut self, id: &str) {
         self.lost_with_engine.retain(|(container, _)| container != id);
+        self.discarded.remove(id);
+    }
+
+    /// Records that the container of a failed start could not be removed. Its exit is not the program's own.
+    pub(crate) fn mark_discarded(&mut self, id: &str) {
+        self.discarded.insert(id.to_owned());
+    }
+
+    pub(crate) fn is_discarded(&self, id: &str) -> bool {
+        self.discarded.contains(id)
     }
 
     /// Records the start of an action that ends the session's container on purpose.

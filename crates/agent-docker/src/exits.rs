@@ -110,7 +110,14 @@ impl Backend {
             start_id,
             token,
         } = identity.clone();
+        let is_discarded = self.exits.lock().is_discarded(id);
         if !self.exits.lock().record_exit(id, &session, exit) {
+            return;
+        }
+        if is_discarded {
+            // As after a restart of the engine, the control plane must treat the session as missing.
+            let reason = format!("the Docker engine has stopped a failed start of session {session} late");
+            let _ = self.events.send(RuntimeEvent::Restarted { reason });
             return;
         }
         tracing::info!(%session, start = %start_id, %exit, "session ended");

@@ -84,7 +84,9 @@ impl Backend {
         let found = self.container(&session.session, session.start_id).await;
         let needs_start = match &found {
             // An interrupted wake may have created the container again.
-            Ok(container) => container.phase() == ContainerPhase::Created,
+            Ok(container) => {
+                container.phase() == ContainerPhase::Created || self.exits.lock().is_discarded(&container.id)
+            }
             Err(error) => matches!(error, RuntimeError::NotFound { .. }),
         };
         if needs_start && let Some(spec) = self.hibernated_spec(&scope, session).await? {

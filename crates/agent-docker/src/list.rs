@@ -23,10 +23,12 @@ impl Backend {
         for container in containers {
             // A container that was created and never started belongs to an unfinished start, which is not a session
             // yet.
-            let is_session = !matches!(
-                container.phase(),
-                ContainerPhase::Created | ContainerPhase::Removing
-            );
+            let is_session = match container.phase() {
+                ContainerPhase::Created | ContainerPhase::Removing => false,
+                // The next attempt has the same start id, so the agent must not record an exit for that.
+                ContainerPhase::Exited(_) => !self.exits.lock().is_discarded(&container.id),
+                ContainerPhase::Running | ContainerPhase::Paused | ContainerPhase::Hibernated => true,
+            };
             if is_session && let Some(older) = newest.insert(container.identity.session.clone(), container) {
                 self.remove_replaced(&older).await;
             }

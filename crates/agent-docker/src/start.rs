@@ -48,7 +48,11 @@ impl Backend {
                 .position(|container| container.identity.start_id == spec.start_id)
             {
                 let container = containers.swap_remove(index);
-                return self.complete_start(&scope, spec, &container).await;
+                if !self.exits.lock().is_discarded(&container.id) {
+                    return self.complete_start(&scope, spec, &container).await;
+                }
+                let discarded = self.discard(&container).await;
+                discarded.map_err(|error| start_failed(spec, error.to_string()))?;
             }
 
             // Only older starts can be left, possibly partly removed.
@@ -315,6 +319,20 @@ impl Backend {
         Ok(self.observe(&container))
     }
 
+    /// Removes the container of a failed start. After an error, the next attempt to start removes it first.
+    async fn discard(&self, container: &SessionContainer) -> Result<(), RuntimeError> {
+        let ContainerIdentity {
+            session, start_id, ..
+        } = &container.identity;
+        let _expected_exit = self.expect_exit(session);
+        let removed = self.remove_container(session, container, Duration::ZERO).await;
+        match removed {
+            Ok(()) => self.exits.lock().untrack(session, *start_id),
+            Err(_) => self.exits.lock().mark_discarded(&container.id),
+        }
+        removed
+    }
+
     /// Removes the container of a failed start, the volumes of its start and its network. Keeps those in use, because
     /// they may belong to a concurrent call with the same start id.
     async fn roll_back(&self, scope: &Scope, session: &SessionRef, container: Option<&str>) {
@@ -324,8 +342,7 @@ impl Backend {
             if let Some(id) = container {
                 let _expected_exit = self.expect_exit(&session.session);
                 if let Some(container) = self.inspect(scope, id).await? {
-                    self.remove_container(&session.session, &container, Duration::ZERO)
-                        .await?;
+                    self.discard(&container).await?;
                 }
                 self.exits.lock().untrack(&session.session, session.start_id);
             }

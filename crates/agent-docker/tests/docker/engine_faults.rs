@@ -1,8 +1,10 @@
 //! An engine that blocks, restarts or cannot be reached.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use regent_agent_docker::{DockerOptions, DockerRuntime};
 use regent_harness::docker::Engine;
 use regent_harness::eventually;
@@ -159,6 +161,82 @@ async fn delay_requests(proxy: UnixListener, engine: String, path: String, delay
             }
             std::io::Result::Ok(())
         });
+    }
+}
+
+/// Regression: an overloaded engine answered too late, and the session failed with the signal of the agent's own stop.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn unanswered_rollback_is_not_an_exit() {
+    let engine = Engine::start();
+    let agent = TestAgent::new(&engine, "unanswered");
+    let socket = agent.data.path().join("lossy.sock");
+    let proxy = UnixListener::bind(&socket).unwrap();
+    let is_lossy = Cell::new(true);
+    let loses_answer = |request: &str| {
+        let is_action = request.contains("/start") || request.contains("/stop");
+        if !is_lossy.get() || !is_action {
+            return false;
+        }
+        let container = engine.docker(&["ps", "-aq", "--filter", "label=regent.session=unanswered-1"]);
+        !container.is_empty() && request.contains(&container)
+    };
+
+    let scenario = async {
+        let host = format!("unix://{}", socket.display());
+        let runtime = agent
+            .open_with(DockerOptions {
+                host,
+                ..agent.options()
+            })
+            .await;
+        let spec = spec(&agent.id, "unanswered-1", SLEEP);
+        assert!(runtime.start(&spec).await.unwrap_err().is_retryable());
+        assert!(runtime.list().await.unwrap().is_empty());
+        is_lossy.set(false);
+        assert_eq!(runtime.start(&spec).await.unwrap().state, ObservedState::Running);
+        stop(&runtime, &spec).await;
+    };
+    let clients = futures::stream::poll_fn(|context| proxy.poll_accept(context).map(Result::ok));
+    let serve = clients.for_each_concurrent(None, async |(client, _)| {
+        let _ = forward(client, &engine.host, &loses_answer).await;
+    });
+    tokio::select! {
+        () = scenario => {}
+        () = serve => panic!("the proxy has ended"),
+    }
+}
+
+/// Forwards a connection to the engine. Closes it in place of the answer to a request that `loses_answer` selects.
+async fn forward(
+    mut client: UnixStream,
+    engine: &str,
+    loses_answer: impl Fn(&str) -> bool,
+) -> std::io::Result<()> {
+    let mut engine = UnixStream::connect(engine.trim_start_matches("unix://")).await?;
+    let mut request = vec![0; 64 << 10];
+    let mut answer = vec![0; 64 << 10];
+    let mut is_lost = false;
+    let mut is_sending = true;
+    loop {
+        tokio::select! {
+            size = client.read(&mut request), if is_sending => {
+                let request = &request[..size?];
+                is_lost = request.starts_with(b"POST ") && loses_answer(&String::from_utf8_lossy(request));
+                engine.write_all(request).await?;
+                if request.is_empty() {
+                    is_sending = false;
+                    engine.shutdown().await?;
+                }
+            }
+            size = engine.read(&mut answer) => {
+                let answer = &answer[..size?];
+                if is_lost || answer.is_empty() {
+                    return Ok(());
+                }
+                client.write_all(answer).await?;
+            }
+        }
     }
 }
 
