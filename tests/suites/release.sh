@@ -168,6 +168,7 @@ case_deb() {
   prints "Restart one node after the other" inside 'dpkg --install next.deb'
   equal "$(inside "$state")" "$before"
   session=$(inside 'regent session create demo --wait --output name')
+  check_saves
   inside 'systemctl restart regent'
   inside "cmp /proc/$(property regent MainPID)/exe next/usr/bin/regent"
 
@@ -177,6 +178,17 @@ case_deb() {
   equal "$(inside 'find /etc/systemd /etc/needrestart -name "regent*" 2> /dev/null || true')" ''
   # The cluster survives even a purge.
   inside "dpkg --install next.deb; systemctl start regent; regent session get $session"
+}
+
+# Regression: only the static binary needs /dev/urandom, which the sandbox of saves lacked.
+check_saves() {
+  equal "$(inside 'regent agent list | grep -cw sandbox')" 1
+  inside "regent session create demo --name original --home original --wait
+    regent session exec original -- sh -c 'echo hello > note'
+    regent home snapshot original first
+    regent home copy original@first copy
+    regent session create demo --name copy --home copy --wait"
+  equal "$(inside 'regent session exec copy -- cat note')" hello
 }
 
 case_images() {

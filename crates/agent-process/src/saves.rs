@@ -24,6 +24,7 @@ use regent_types::{HomeId, SessionName};
 use rustix::process::{DumpableBehavior, Gid, Resource, Uid};
 use rustix::thread::{CapabilitySet, CapabilitySets, configure_capability_in_ambient_set, set_capabilities};
 use tokio::io::AsyncReadExt as _;
+use tokio::process::ChildStderr;
 
 use crate::engine::{Engine, io_error};
 use crate::family::Family;
@@ -34,6 +35,8 @@ use crate::{ProcessRuntime, signals, users};
 
 /// Niceness that a background helper adds. A weaker helper could not list a frozen home in time on a busy machine.
 const BACKGROUND_NICENESS: i32 = 5;
+/// Length of a helper's error output that is logged.
+const LOGGED_ERROR_BYTES: u64 = 1024;
 /// Path of the home in the helper's sandbox.
 const HOME: &str = "/.home";
 
@@ -110,15 +113,30 @@ fn spawn(mut command: Command) -> io::Result<(tokio::net::UnixStream, tokio::pro
         .env_clear()
         .env("TZ", "UTC")
         .current_dir("/")
-        .stderr(Stdio::null());
+        .stderr(Stdio::piped());
     command
         .stdin(OwnedFd::from(other.try_clone()?))
         .stdout(OwnedFd::from(other));
     own.set_nonblocking(true)?;
-    Ok((
-        tokio::net::UnixStream::from_std(own)?,
-        tokio::process::Command::from(command).spawn()?,
-    ))
+    let own = tokio::net::UnixStream::from_std(own)?;
+    let mut child = tokio::process::Command::from(command).spawn()?;
+    if let Some(stderr) = child.stderr.take() {
+        tokio::spawn(log_errors(stderr));
+    }
+    Ok((own, child))
+}
+
+/// Logs the start of a helper's error output, which has the reason of a crash.
+async fn log_errors(mut stderr: ChildStderr) -> io::Result<u64> {
+    let mut start = Vec::new();
+    (&mut stderr)
+        .take(LOGGED_ERROR_BYTES)
+        .read_to_end(&mut start)
+        .await?;
+    if !start.is_empty() {
+        tracing::warn!(output = ?String::from_utf8_lossy(&start), "a helper of saves printed an error");
+    }
+    tokio::io::copy(&mut stderr, &mut tokio::io::sink()).await
 }
 
 fn helper_command(engine: &Engine, spec: &HelperSpec) -> Result<Command, RuntimeError> {
@@ -158,6 +176,11 @@ fn helper_command(engine: &Engine, spec: &HelperSpec) -> Result<Command, Runtime
         "--dir",
         HOME,
     ]);
+    // The static binary of a release cannot look up `getrandom`, so it reads its random numbers from these devices.
+    bwrap.args(["--dir", "/dev"]);
+    for device in ["/dev/random", "/dev/urandom"] {
+        bwrap.args(["--dev-bind", device, device]);
+    }
     view::mount_system(&mut bwrap, &plan);
     if let Some(home) = home {
         let bind = if spec.access == Access::Write {
