@@ -378,7 +378,10 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
                 user().is_some_and(|user| user.id == id),
                 "access homes of other users",
             ),
-            None if home.state == HomeState::Unknown => operator(false, "access unknown homes"),
+            // An owner whom a restore has lost may be a deleted user.
+            None if home.state == HomeState::Unknown && home.lost_owner.is_none() => {
+                operator(false, "access unknown homes")
+            }
             None => admin(false, "access homes without an owner"),
         },
         P::ExportHome(home) => {

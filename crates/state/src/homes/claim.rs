@@ -148,7 +148,14 @@ fn select_from_ended(state: &State, session: &Session, ended: &Session) -> Resul
     if session.options.has_persistent_home() {
         return Err(still_has("a temporary home"));
     }
-    Ok(Claim::of(state, ended))
+    let claim = Claim::of(state, ended);
+    // A restore may have made the home persistent, so that other sessions can use it.
+    if let Claim::Recorded(home) = &claim
+        && !home.is_temporary()
+    {
+        check_usable(state, home, session)?;
+    }
+    Ok(claim)
 }
 
 /// Selects the home for the restart of a session. `is_empty` is the request's `--empty-home`.
@@ -333,10 +340,12 @@ fn leave(txn: &mut Txn<'_>, session: &Session) {
         Claim::Recorded(home) => Some(home),
         Claim::New | Claim::Temporary(..) => record_of_temporary(txn, session),
     };
+    let is_persistent =
+        |home: &Home| session.options.has_persistent_home() || home.state == HomeState::Persistent;
     match home {
         None => {}
         Some(home) if home.files == Files::None => drop(remove(txn, home)),
-        Some(home) if session.options.has_persistent_home() && matches!(home.files, Files::Created(_)) => {
+        Some(home) if is_persistent(&home) && matches!(home.files, Files::Created(_)) => {
             release_name(txn, home, HomeState::Persistent);
         }
         Some(home) => {

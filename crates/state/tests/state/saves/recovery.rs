@@ -48,7 +48,9 @@ fn new_user_of_the_same_name_does_not_stop_the_expiry() {
         ));
         run(&mut past.world, "user eve");
         past.read_both();
-        past.assert_orphans(1);
+        past.assert_closed_to_operators(1);
+        let home = past.world.state.home(&saves(&past.world).id).unwrap();
+        assert!(home.kept_until().is_some(), "{:?}", home.state);
     }
 }
 
@@ -63,19 +65,45 @@ fn deletion_of_a_user_holds_against_a_store_that_is_read_later() {
             &format!("store-read store-1; delete-user bob; {step}"),
         );
         sync(&mut past.world, &mut past.new);
-        past.assert_orphans(homes);
+        past.assert_closed_to_operators(homes);
     }
 }
 
 #[test]
-fn late_snapshot_of_a_deleted_user_stays_out_of_an_unknown_home() {
-    let common = format!("{END}; user eve; assign-home demo to=eve");
-    let mut past = Past::after(&common, "save-home demo user=eve snapshot=late; delete-user eve");
-    past.give_up_the_new_store();
-    let before = saves(&past.world).history.clone();
-    sync(&mut past.world, &mut past.new);
-    assert_eq!(saves(&past.world).history, before);
-    assert_eq!(past.homes().len(), 2);
+fn returned_temporary_home_has_one_session_and_no_expiry() {
+    let mut world = World::default();
+    run(
+        &mut world,
+        "init; admit 1; store 1; agent a machine=a; connect a; user bob",
+    );
+    run(
+        &mut world,
+        "create s command=c1 template=demo replace user=bob; obey a; work a periodic",
+    );
+    run(&mut world, "report a s failed exit=3; obey a; work a");
+    let backup = world.state.clone();
+    let id = saves(&world).id;
+    run(&mut world, "delete-user bob");
+    let mut stored = Manifests::new();
+    sync(&mut world, &mut stored);
+    world.restore(&backup);
+    sync(&mut world, &mut stored);
+    run(&mut world, "store-read store-1; timers; connect a");
+    let restored = world.state.clone();
+
+    run(&mut world, "restart s command=c2 empty-home");
+    assert_eq!(world.state.home(&id).unwrap().state, HomeState::Persistent);
+
+    world.state = restored;
+    run(
+        &mut world,
+        &format!("create t command=c3 template=demo user=bob home=s~{id}"),
+    );
+    let output = world.step("create s command=c4 template=demo user=bob named");
+    assert!(
+        output.contains(" rejected ") && output.contains("session t"),
+        "{output}"
+    );
 }
 
 #[test]
@@ -303,13 +331,17 @@ impl Past {
         run(&mut self.world, "store-read store-1; give-up-store store-2");
     }
 
-    /// Asserts the number of homes, and that all expire without an owner. Only admins can read such homes.
+    /// Asserts the number of homes, and that an operator can read none of them.
     #[track_caller]
-    fn assert_orphans(&self, count: usize) {
-        assert_eq!(self.world.state.homes().len(), count);
-        for home in self.world.state.homes().values() {
-            assert_eq!(home.user_id, None);
-            assert!(home.kept_until().is_some(), "{:?}", home.state);
+    fn assert_closed_to_operators(&mut self, count: usize) {
+        run(&mut self.world, "user olga role=operator");
+        let homes = self.world.state.homes().clone();
+        assert_eq!(homes.len(), count);
+        for home in homes.values() {
+            let output = self
+                .world
+                .step(&format!("read-home {} user={} as=olga", home.name, home.user));
+            assert!(output.contains("requires the role admin"), "{output}");
         }
     }
 

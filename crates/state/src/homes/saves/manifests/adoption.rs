@@ -6,7 +6,7 @@
 //! | is in use again | The saves that it lacks become snapshots. |
 //! | is in use again, but has another owner or lock, or is about to be deleted | The manifest becomes a home of its own. |
 //!
-//! Invariant: a save reaches only the owner and the lock that its manifest names, or else an operator.
+//! Invariant: a save reaches only the owner and the lock that its manifest names, or else an admin.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +15,7 @@ use regent_types::{HomeId, HomeName};
 use super::{Manifest, ManifestRecords};
 use crate::homes::saves::snapshots::Label;
 use crate::homes::saves::{change, snapshots, stores};
-use crate::homes::{expiring, release_name, remove};
-use crate::limits::ORPHAN_RETENTION_MS;
+use crate::homes::{release_name, remove};
 use crate::record::{Folder, Home, HomeState, Mirror, OldCopy, Repository, Saves, Snapshot, StateVersion};
 use crate::state::State;
 use crate::store::tables::EventKind;
@@ -131,24 +130,10 @@ fn fit_home(txn: &Txn<'_>, id: HomeId, stored: &Home) -> Home {
         home.disown();
         home.state = HomeState::Unknown;
     }
-    // Operators can read an unknown home, but only admins that of a deleted user.
-    if home.state == HomeState::Unknown && has_deleted_owner(state, &home) {
-        home.state = expiring(txn, ORPHAN_RETENTION_MS);
-    }
     if home.user_id.is_none() || home.name.id().is_some() {
         home.name = HomeName::generated(home.name.as_str(), id);
     }
     home
-}
-
-/// Returns true if the log keeps a home from the deletion of this home's last owner. A user who is only missing from the log
-/// may be newer than the backup.
-fn has_deleted_owner(state: &State, home: &Home) -> bool {
-    let Some(owner) = home.lost_owner_id() else {
-        return false;
-    };
-    let mut homes = state.homes().values();
-    homes.any(|other| other.lost_owner_id() == Some(owner) && other.kept_until().is_some())
 }
 
 /// Resolves a conflict of names. The other home loses its name only if the manifest has had it at a later time.
@@ -236,11 +221,10 @@ fn add_late_saves(
 /// Returns false if the saves of a manifest would get other readers in a home, or an expiry that they did not have.
 fn can_take_saves(home: &Home, stored: &Home) -> bool {
     let has_same_owner = home.user_id == stored.user_id && home.lost_owner_id() == stored.lost_owner_id();
-    let adds_readers = home.state == HomeState::Unknown && stored.state != HomeState::Unknown;
     let has_same_lock = home.is_locked == stored.is_locked && home.lock_id == stored.lock_id;
     let adds_expiry = home.kept_until().is_some() && stored.kept_until().is_none();
     let keeps_binding = !stored.is_bound || (home.is_bound && home.template == stored.template);
-    has_same_owner && has_same_lock && keeps_binding && !adds_readers && !adds_expiry
+    has_same_owner && has_same_lock && keeps_binding && !adds_expiry
 }
 
 fn has_snapshot(saves: &Saves, other: &Snapshot) -> bool {
