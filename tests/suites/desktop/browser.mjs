@@ -154,7 +154,10 @@ async function isBack(tab) {
   await shows(tab, colour);
   await shows(tab, STAR_BLUE, STAR);
   await until('a key', () => tab.keyboard.press('x').then(() => page.text.includes('x')));
-  await tab.keyboard.press('Control+a');
-  await tab.keyboard.press('Delete');
-  await hasText('');
+  // The tab may connect a second time, and loses the keys in between.
+  await until('the empty field', async () => {
+    await tab.keyboard.press('Control+a');
+    await tab.keyboard.press('Delete');
+    return page.text === '';
+  });
 }
