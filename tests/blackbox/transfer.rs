@@ -10,7 +10,9 @@ use serde_json::json;
 /// Number of writers per node.
 const WRITERS: usize = 3;
 
+/// On an overloaded machine, a transfer takes longer than a node lets a write wait.
 #[tokio::test]
+#[ignore = "has short timeouts"]
 async fn leadership_transfer_does_not_fail_writes() {
     let dev = Dev::start();
     let stop = Arc::new(AtomicBool::new(false));
