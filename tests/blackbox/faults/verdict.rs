@@ -139,10 +139,17 @@ fn quota_changes(records: &Records, user: &str) -> Vec<Change> {
         if !content["kind"].as_str()?.starts_with("session.") || record["user"] != user {
             return None;
         }
+        let counts = match record["state"].as_str()? {
+            // A session keeps the room that it had until it has stopped.
+            "terminating" => return None,
+            "terminated" | "failed" | "lost" => false,
+            // A paused session becomes a stopped one when its machine is lost.
+            _ => record["sleep"] != "stopped",
+        };
         Some(Change {
             revision: event.id.0,
             name: record["name"].as_str()?.to_owned(),
-            counts: !matches!(record["state"].as_str()?, "terminated" | "failed" | "lost"),
+            counts,
         })
     };
     events.into_values().filter_map(change).collect()
