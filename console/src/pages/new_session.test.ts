@@ -50,7 +50,7 @@ test('the form says whether a home is new, free or taken', () => {
     [home({ template: 'ssh' }), 'no other template can use', true],
     [home({ template: 'ssh', bound: true }), 'belongs to template ssh', false],
     [home({ state: 'deleting' }), 'being deleted', false],
-    [home({ state: 'unknown' }), 'assigned by an operator', false],
+    [home({ state: 'unknown' }), 'assigned by an admin', false],
   ];
   for (const [found, text, isUsable] of cases) {
     expect(describeHome('h', template, found)).toEqual({ text: expect.stringContaining(text), isUsable });

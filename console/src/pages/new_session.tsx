@@ -144,7 +144,7 @@ export function describeHome(name: string, template: Template, home: Home | unde
   if (!home) return usable(`Home ${name} will be new and empty.`);
   if (home.state === 'trashed') return refused('is in the trash');
   if (home.state === 'deleting') return refused('is being deleted');
-  if (home.state === 'unknown') return refused('must be assigned by an operator first');
+  if (home.state === 'unknown') return refused('must be assigned by an admin first');
   const { allowExec, allowedUsers, allowedGroups, network } = template.manifest.spec;
   const isOfOther = home.template !== template.name;
   if (isOfOther && (home.bound || allowExec === false)) return refused(`belongs to template ${home.template}`);

@@ -10,7 +10,7 @@ use regent_types::{AgentId, LeaseName, Principal, Revision, UserName};
 use crate::actor::Identity;
 use crate::outcome::Rejection;
 use crate::record::{
-    Agent, Command, Home, HomeState, JoinScope, Lease, Role, Session, Subject, Template, User, Writers,
+    Agent, Command, Home, JoinScope, Lease, Role, Session, Subject, Template, User, Writers,
 };
 use crate::state::State;
 use crate::store::tables::AnyRecord;
@@ -378,10 +378,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
                 user().is_some_and(|user| user.id == id),
                 "access homes of other users",
             ),
-            // An owner whom a restore has lost may be a deleted user.
-            None if home.state == HomeState::Unknown && home.lost_owner.is_none() => {
-                operator(false, "access unknown homes")
-            }
+            // This includes unknown homes, because they may belong to deleted users.
             None => admin(false, "access homes without an owner"),
         },
         P::ExportHome(home) => {

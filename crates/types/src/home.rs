@@ -176,7 +176,7 @@ pub enum HomeState {
     Persistent,
     /// A session left it behind, or its user was deleted. Kept until `keptUntil`, unless a session uses it before.
     Expiring,
-    /// An agent has it, but the cluster had no record of it. Kept until an operator assigns or deletes it.
+    /// An agent has it, but the cluster had no record of it. Kept until an admin assigns or deletes it.
     Unknown,
     /// Its agent has not confirmed the deletion yet.
     Deleting,

@@ -62,7 +62,7 @@ impl Owner {
 
 /// List homes
 ///
-/// Oldest first. Users see their own homes, operators also those of others and unknown ones, and admins also those of deleted
+/// Oldest first. Users see their own homes, operators also those of others, and admins also unknown ones and those of deleted
 /// users. The temporary home of a session is not listed.
 #[utoipa::path(get, path = "/api/v1/homes", tag = "homes", operation_id = "listHomes",
     params(ListHomes),

@@ -93,7 +93,7 @@ impl Home {
         }
     }
 
-    /// Returns the user from whom [`Home::disown`] took the home.
+    /// Returns the id of the former owner. See [`Home::disown`].
     pub(super) fn lost_owner_id(&self) -> Option<UserId> {
         self.lost_owner.as_ref().map(|owner| owner.user)
     }
@@ -174,7 +174,7 @@ pub enum HomeState {
         /// Length of the retention in milliseconds.
         for_ms: u64,
     },
-    /// Known only from the report of an agent. No session can use it until an operator assigns it.
+    /// Found on an agent or in a store, without a known owner. No session can use it until an admin assigns it.
     Unknown,
     /// Waiting for its agent to delete it. Final.
     Deleting,

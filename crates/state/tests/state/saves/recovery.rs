@@ -39,6 +39,25 @@ fn new_user_of_the_same_name_gets_no_home_and_no_timer_deletes_it() {
     assert_eq!((home.state, home.user_id), (HomeState::Unknown, None));
 }
 
+/// Regression: an operator could take such a home, although its user was deleted.
+#[test]
+fn only_admins_access_a_home_that_only_its_agent_knows() {
+    let mut world = start();
+    run(
+        &mut world,
+        "user bob; user olga role=operator; has-home a 3 old bob demo; delete-user bob",
+    );
+    for step in [
+        "read-home old~3 user=bob",
+        "delete-home old~3 user=bob",
+        "assign-home old~3 user=bob to=olga name=found",
+    ] {
+        let output = world.step(&format!("{step} as=olga"));
+        assert!(output.contains("requires the role admin"), "{step}: {output}");
+    }
+    run(&mut world, "assign-home old~3 user=bob to=olga name=found");
+}
+
 /// Regression: the home became unknown, so that operators could read it.
 #[test]
 fn new_user_of_the_same_name_does_not_stop_the_expiry() {
