@@ -33,7 +33,8 @@
 #   sandbox      git, pip, npm and Java in a sandbox, with and without root
 #   saves        saves of homes in a bucket of Garage, of busy programs, and with a fault at each step of a move
 #   set_up       init, join and leave on machines with systemd: replacement, new keys, 800 days, ACME, kills and a restore.
-#                Takes REGENT_TEST_BINARY, and names from tests/suites/set_up/run.py as REGENT_TEST_CASES
+#                Takes names from tests/suites/set_up/run.py as REGENT_TEST_CASES, and REGENT_TEST_BINARY. The cases that
+#                move the clock need a dynamically linked binary, for libfaketime
 #   simulation   broken rules that the simulation needs many seeds to detect; only nightly
 #   site         builds the documentation in target/site/html; checks its links, its table of contents and its length
 #   streams      the shipped templates, in a real browser and also behind nginx and Caddy; transfers of a GiB
