@@ -26,6 +26,7 @@ use crate::sessions::exclusive::PreviousAgent;
 use crate::sessions::loss_policy::is_restored_automatically;
 use crate::sessions::reported::ReportedSession;
 use crate::sessions::{hosts, sync};
+use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 use crate::{homes, leases, tokens};
@@ -218,16 +219,8 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
             "agent {id} has {live} live sessions; drain it first, or use --force to lose them"
         )));
     }
-    let homes = txn.state().homes_of_agent(id);
-    let homes = homes
-        .filter(|home| home.storage.is_none())
-        .filter(|home| home.state == HomeState::Persistent || txn.state().session_in(home).is_some())
-        .count();
-    if homes > 0 && !force {
-        return Err(Rejection::WrongState(format!(
-            "agent {id} has {homes} persistent homes or homes of sleeping sessions; see `regent home list --agent {id}`. \
-             A drain, or `regent agent lost`, moves those that are saved. Delete the others, or use --force to leave them behind"
-        )));
+    if !force {
+        require_no_homes(txn.state(), id)?;
     }
     if live > 0
         && agent.scheduling == Scheduling::Eligible
@@ -254,6 +247,31 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
     homes::continue_deletions(txn, id);
     tokens::revoke_all(txn, &Subject::Agent(id.clone()), |_| true);
     Ok(Arc::new(agent).into())
+}
+
+/// Rejects the deletion of an agent whose own disk has homes that someone may still need.
+fn require_no_homes(state: &State, id: &AgentId) -> Result<(), Rejection> {
+    let local_homes = || state.homes_of_agent(id).filter(|home| home.storage.is_none());
+    let kept = local_homes()
+        .filter(|home| home.state == HomeState::Persistent || state.session_in(home).is_some())
+        .count();
+    if kept > 0 {
+        return Err(Rejection::WrongState(format!(
+            "agent {id} has {kept} persistent homes or homes of sleeping sessions; see `regent home list --agent {id}`. \
+             A drain, or `regent agent lost`, moves those that are saved. Delete the others, or use --force to leave them behind"
+        )));
+    }
+
+    let unknown = local_homes()
+        .filter(|home| home.state == HomeState::Unknown)
+        .count();
+    if unknown > 0 {
+        return Err(Rejection::WrongState(format!(
+            "agent {id} has {unknown} unknown homes, which may have no other copy. An admin sees them in \
+             `regent home list --agent {id}`, and can assign or delete them; --force leaves them behind"
+        )));
+    }
+    Ok(())
 }
 
 /// Cordons, uncordons or drains an agent. Only this operation changes the scheduling of an agent.

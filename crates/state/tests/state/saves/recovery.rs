@@ -58,6 +58,16 @@ fn only_admins_access_a_home_that_only_its_agent_knows() {
     run(&mut world, "assign-home old~3 user=bob to=olga name=found");
 }
 
+/// Regression: an agent was retired without a warning, together with the only copy of a home.
+#[test]
+fn unknown_home_blocks_the_deletion_of_its_agent() {
+    let mut world = start();
+    run(&mut world, "has-home b 3 old admin demo");
+    let output = world.step("delete-agent b");
+    assert!(output.contains("has 1 unknown homes"), "{output}");
+    run(&mut world, "delete-home old~3; delete-agent b");
+}
+
 /// Regression: the home became unknown, so that operators could read it.
 #[test]
 fn new_user_of_the_same_name_does_not_stop_the_expiry() {
