@@ -1,4 +1,4 @@
-// Homes that outlive their sessions: those of the user, or all for operators.
+// Homes that outlive their sessions: those of the user, or of all users for operators.
 import { useState } from 'preact/hooks';
 import { send } from '../api/client';
 import type { Home } from '../api/types';

@@ -117,7 +117,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListHomes>) -
 
 /// Get a home
 ///
-/// Requires its owner or an operator.
+/// Requires its owner or an operator. A home without an owner requires an admin.
 #[utoipa::path(get, path = "/api/v1/homes/{name}", tag = "homes", operation_id = "getHome",
     params(("name" = HomeName, Path, description = "Name of the home"), Owner),
     responses((status = 200, description = "The home", body = api::Home), ReadProblems))]
@@ -194,7 +194,7 @@ pub(super) async fn undelete(
 /// Assign a home
 ///
 /// Gives a home to a user as a persistent one, for example an `unknown` home after a restore. The user can then read all
-/// its files if the template allows programs now. Requires the role operator.
+/// its files if the template allows programs now. Requires the role operator, or admin for a home without an owner.
 #[utoipa::path(post, path = "/api/v1/homes/{name}/assign", tag = "homes", operation_id = "assignHome",
     request_body = api::AssignHome,
     params(("name" = HomeName, Path, description = "Name of the home"), Owner),
