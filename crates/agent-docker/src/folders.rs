@@ -3,6 +3,7 @@
 use std::io;
 use std::path::Path;
 
+use bollard::container::PathStatResponse;
 use bollard::errors::Error;
 use bollard::models::HostConfig;
 use bollard::query_parameters::ContainerArchiveInfoOptions;
@@ -10,7 +11,7 @@ use regent_runtime::folders::{check_source, overlap};
 use regent_runtime::{FolderMount, run_blocking};
 
 use crate::backend::Backend;
-use crate::error::is_missing;
+use crate::error::{is_missing, status};
 
 impl Backend {
     /// Rejects folders of the machine that are missing, or not safe to mount.
@@ -63,10 +64,24 @@ impl Backend {
     pub(crate) async fn link_target(&self, id: &str, path: &Path) -> Result<Option<String>, Error> {
         // With a slash at the end, the engine would follow the link.
         let path = path.components().as_path().display().to_string();
-        let options = ContainerArchiveInfoOptions { path };
+        let target = self.stat(id, &path).await?.map(|file| file.link_target);
+        Ok(target.filter(|target| !target.is_empty()))
+    }
+
+    /// Describes a file of a container. Returns `None` if it is missing.
+    pub(crate) async fn stat(&self, id: &str, path: &str) -> Result<Option<PathStatResponse>, Error> {
+        let options = ContainerArchiveInfoOptions {
+            path: path.to_owned(),
+        };
         match self.docker.get_container_archive_info(id, Some(options)).await {
             Err(error) if is_missing(&error) => Ok(None),
-            found => Ok(Some(found?.link_target).filter(|target| !target.is_empty())),
+            // The response to a HEAD request has no message. Docker 28.5 fails for all paths if it cannot create a mount point.
+            Err(error) if status(&error) == Some(500) => {
+                let why = "the engine cannot read the container, for example because a mountPath is a link; \
+                           restart the session, or see the engine's log";
+                Err(io::Error::other(why).into())
+            }
+            found => found.map(Some),
         }
     }
 }

@@ -6,13 +6,12 @@
 
 use bollard::errors::Error;
 use bollard::models::ContainerCreateBody;
-use bollard::query_parameters::{ContainerArchiveInfoOptions, InspectImageOptions, LogsOptionsBuilder};
+use bollard::query_parameters::{InspectImageOptions, LogsOptionsBuilder};
 use futures::StreamExt as _;
 use regent_linux::watchdog::START_ERROR;
 use tokio::time::{Duration, Instant};
 
 use crate::backend::{Backend, POLL_INTERVAL};
-use crate::error::is_missing;
 use crate::names::RELAY_FOLDER;
 
 /// Path at which the engine mounts its init in a container.
@@ -67,19 +66,10 @@ impl Backend {
     /// Rejects a stopped container whose lists of users would harm the engine. It reads them at each start, without a limit and
     /// under the lock of the container, so a pipe would block all listings of the agent.
     pub(crate) async fn check_user_files(&self, id: &str) -> Result<(), Error> {
-        let stat = async |path: &str| {
-            let options = ContainerArchiveInfoOptions {
-                path: path.to_owned(),
-            };
-            match self.docker.get_container_archive_info(id, Some(options)).await {
-                Err(error) if is_missing(&error) => Ok(None),
-                found => found.map(Some),
-            }
-        };
         for path in ["/etc/passwd", "/etc/group"] {
-            let file = match stat(path).await? {
+            let file = match self.stat(id, path).await? {
                 None => continue,
-                Some(link) if !link.link_target.is_empty() => stat(&link.link_target).await?,
+                Some(link) if !link.link_target.is_empty() => self.stat(id, &link.link_target).await?,
                 file => file,
             };
             let is_small_regular_file = file

@@ -48,8 +48,5 @@ async fn colleagues_share_a_folder() {
     ]);
     runtime.hibernate(&spec.session_ref()).await.unwrap();
     let error = runtime.wake(&spec.session_ref()).await.unwrap_err();
-    assert!(
-        format!("{error:?}").contains("/shared/team is a link"),
-        "{error:?}"
-    );
+    assert!(format!("{error:?}").contains("is a link"), "{error:?}");
 }

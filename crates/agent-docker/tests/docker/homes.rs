@@ -71,5 +71,5 @@ async fn wake_refuses_a_redirected_home() {
     engine.docker(&["exec", &agent.container("s"), "sh", "-ec", redirect]);
     runtime.hibernate(&spec.session_ref()).await.unwrap();
     let error = runtime.wake(&spec.session_ref()).await.unwrap_err();
-    assert!(format!("{error:?}").contains("/users/me is a link"), "{error:?}");
+    assert!(format!("{error:?}").contains("is a link"), "{error:?}");
 }
