@@ -66,9 +66,11 @@ pub(crate) async fn limit_halts_and_keeps_files(dev: &Dev, mut spec: Value, last
         description.contains("Mi of 2Mi\n") && description.contains("running"),
         "{description}"
     );
-    dev.cli(&["session", "exec", "s", "--", "sh", "-c", "rm $HOME/big"]);
+    // A small file stays, because the metric is also zero before the first scan of the new run.
+    let shrink = "head -c 100000 /dev/urandom > $HOME/small; sync $HOME/small; rm $HOME/big";
+    dev.cli(&["session", "exec", "s", "--", "sh", "-c", shrink]);
     eventually("the agent to notice the deletion", async || {
-        (measured().await < 1 << 20).then_some(())
+        (1..1 << 20).contains(&measured().await).then_some(())
     })
     .await;
     write(last_file);
