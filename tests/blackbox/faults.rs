@@ -32,10 +32,9 @@ use crate::faults::run::{RunOptions, run};
 const SHORT_RUN: Duration = Duration::from_secs(45);
 /// Default duration of `just faults`.
 const DEFAULT_DURATION: Duration = Duration::from_mins(5);
-/// Time within which all nodes must serve again after the last fault was healed.
-pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same limit on a machine with other load, as in CI.
-const BUSY_RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time within which all nodes must serve again after the last fault was healed. Late in a run, a debug build needs
+/// several seconds to load its snapshot. The benchmarks measure the speed of a recovery.
+pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Arguments of `just faults`.
 #[derive(Debug, Default)]
@@ -45,8 +44,6 @@ pub(crate) struct Args {
     pub(crate) nodes: Option<usize>,
     /// Runs until each kind of fault has occurred once.
     pub(crate) once_each: bool,
-    /// Uses the recovery timeout for busy machines.
-    pub(crate) busy: bool,
 }
 
 impl Args {
@@ -87,11 +84,7 @@ pub(crate) fn run_with(args: &Args) {
         duration,
         rounds: None,
         seeded_fault: None,
-        recovery_timeout: if args.busy {
-            BUSY_RECOVERY_TIMEOUT
-        } else {
-            RECOVERY_TIMEOUT
-        },
+        recovery_timeout: RECOVERY_TIMEOUT,
         stop_on: None,
     };
     let outcome = run(network, options);
@@ -118,7 +111,6 @@ fn short_run_finds_no_violation() {
         seconds: Some(SHORT_RUN.as_secs()),
         seed: Some(2),
         nodes: Some(3),
-        busy: true,
         ..Args::default()
     });
 }

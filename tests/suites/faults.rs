@@ -260,7 +260,6 @@ fn every_kind_of_fault_finds_no_violation() {
         seed: Some(2),
         nodes: Some(3),
         once_each: true,
-        ..Args::default()
     });
 }
 
