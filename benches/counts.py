@@ -25,7 +25,7 @@ SESSIONS = 400
 # Writes before the count. After 20,000 events, each new one also removes one.
 WARM_UP = 21_000
 REQUESTS = 1_000
-# For the profile `release` on two cores, about a fifth above the counts in docs/reference/performance.md.
+# For the profile `release` on two cores, about a fifth above the measured counts.
 LIMITS = {
     "write: instructions": 390_000,
     "write: allocations": 325,
