@@ -249,7 +249,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
     Ok(Arc::new(agent).into())
 }
 
-/// Rejects the deletion of an agent whose own disk has homes that someone may still need.
+/// Rejects the deletion of an agent that has persistent, used or unknown homes on its own disk.
 fn require_no_homes(state: &State, id: &AgentId) -> Result<(), Rejection> {
     let local_homes = || state.homes_of_agent(id).filter(|home| home.storage.is_none());
     let kept = local_homes()
