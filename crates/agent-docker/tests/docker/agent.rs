@@ -8,7 +8,7 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use regent_agent_docker::{DockerOptions, DockerRuntime};
 use regent_harness::docker::Engine;
-use regent_runtime::{ContainerSpec, Exit, PortSpec, Runtime, RuntimeEvent, StartSpec};
+use regent_runtime::{ContainerSpec, Exit, PortSpec, Runtime, RuntimeError, RuntimeEvent, StartSpec};
 use regent_types::stream::PortTarget;
 use regent_types::template::ManifestPort;
 use regent_types::{AgentId, ClusterId, FencingToken, SessionName, StartId, TemplateName, UserName};
@@ -209,4 +209,12 @@ pub(crate) fn write(folder: &Path, name: &str, text: &str) -> PathBuf {
     let path = folder.join(name);
     std::fs::write(&path, text).unwrap();
     path
+}
+
+/// Checks that an error blames the link at `path`. Docker 28 refuses to read such a container, so the path is unknown there.
+pub(crate) fn assert_refuses_link(error: &RuntimeError, path: &str) {
+    let is_new_engine = std::env::var_os("REGENT_TEST_DOCKER_BIN").is_some();
+    let link = if is_new_engine { "" } else { path };
+    let message = format!("{error:?}");
+    assert!(message.contains(&format!("{link} is a link")), "{message}");
 }

@@ -6,7 +6,7 @@ use regent_harness::docker::Engine;
 use regent_runtime::{Runtime as _, conformance};
 
 use crate::Target;
-use crate::agent::TestAgent;
+use crate::agent::{TestAgent, assert_refuses_link};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
@@ -48,5 +48,5 @@ async fn colleagues_share_a_folder() {
     ]);
     runtime.hibernate(&spec.session_ref()).await.unwrap();
     let error = runtime.wake(&spec.session_ref()).await.unwrap_err();
-    assert!(format!("{error:?}").contains("is a link"), "{error:?}");
+    assert_refuses_link(&error, "/shared/team");
 }

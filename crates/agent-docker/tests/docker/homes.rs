@@ -5,7 +5,7 @@ use regent_runtime::saves::{Access, HelperSpec, HomeAccess as _};
 use regent_runtime::{Runtime as _, conformance};
 use regent_types::template::ManifestMount;
 
-use crate::agent::{SLEEP, TestAgent, spec, stop};
+use crate::agent::{SLEEP, TestAgent, assert_refuses_link, spec, stop};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
@@ -71,5 +71,5 @@ async fn wake_refuses_a_redirected_home() {
     engine.docker(&["exec", &agent.container("s"), "sh", "-ec", redirect]);
     runtime.hibernate(&spec.session_ref()).await.unwrap();
     let error = runtime.wake(&spec.session_ref()).await.unwrap_err();
-    assert!(format!("{error:?}").contains("is a link"), "{error:?}");
+    assert_refuses_link(&error, "/users/me");
 }
