@@ -66,6 +66,8 @@ pub(crate) struct Backend {
     pub(crate) default_limits: tokio::sync::OnceCell<HardLimits>,
     /// The agent is exiting. Each creation of a container holds this for reading.
     pub(crate) is_closed: Arc<tokio::sync::RwLock<bool>>,
+    /// Volumes of each container that is being created.
+    creations: watch::Sender<Vec<Arc<[String]>>>,
     /// Pulls for which no start is waiting at the moment.
     pub(crate) pulls: Mutex<HashMap<SessionName, Pull>>,
     /// Relays by container id.
@@ -94,6 +96,7 @@ impl Backend {
             separation: tokio::sync::Mutex::default(),
             default_limits: tokio::sync::OnceCell::new(),
             is_closed: Arc::default(),
+            creations: watch::Sender::default(),
             freezes: Mutex::default(),
             pulls: Mutex::default(),
             relays: Mutex::default(),
@@ -122,11 +125,24 @@ impl Backend {
             drop(is_closed);
             return std::future::pending().await;
         }
+
+        let volumes = mounted_volumes(&body);
+        let creations = self.creations.clone();
+        creations.send_modify(|all| all.push(volumes.clone()));
         let call = tokio::spawn(async move {
             let _in_flight = is_closed;
-            docker.create_container(options, body).await
+            let created = docker.create_container(options, body).await;
+            creations.send_modify(|all| all.retain(|other| !Arc::ptr_eq(other, &volumes)));
+            created
         });
         call.await.map_err(std::io::Error::other)?
+    }
+
+    /// Waits until no container with this volume is being created, also for a cancelled caller.
+    pub(crate) async fn wait_for_creations(&self, volume: &str) {
+        let has_volume = |volumes: &Arc<[String]>| volumes.iter().any(|name| name == volume);
+        let mut creations = self.creations.subscribe();
+        drop(creations.wait_for(|all| !all.iter().any(has_volume)).await);
     }
 
     /// Sets the cluster of this agent. Only the first call has an effect.
@@ -251,3 +267,15 @@ impl RegentImage {
 pub(crate) type RelaySlot = Arc<tokio::sync::Mutex<Option<Relay>>>;
 
 pub(crate) type Relay = http2::SendRequest<Empty<Bytes>>;
+
+/// Returns the sources of a container's mounts.
+fn mounted_volumes(body: &ContainerCreateBody) -> Arc<[String]> {
+    let mut sources = Vec::new();
+    if let Some(host) = &body.host_config {
+        let binds = host.binds.iter().flatten();
+        sources.extend(binds.filter_map(|bind| bind.split(':').next()));
+        let mounts = host.mounts.iter().flatten();
+        sources.extend(mounts.filter_map(|mount| mount.source.as_deref()));
+    }
+    sources.into_iter().map(str::to_owned).collect()
+}

@@ -13,6 +13,8 @@ use crate::volumes::NO_FORCE;
 impl Backend {
     /// Removes a volume with files of a session. Returns a conflict if the container of a session uses it.
     pub(crate) async fn remove_deep_volume(&self, volume: &str) -> Result<(), Error> {
+        // A creation that ends after the removal would create the volume again.
+        self.wait_for_creations(volume).await;
         let mut removed = self.docker.remove_volume(volume, NO_FORCE).await;
         // The helper of a save, or the cleaner of an interrupted stop, may still use the volume.
         if removed.as_ref().is_err_and(is_conflict) {

@@ -141,6 +141,7 @@ impl Backend {
 
     /// Removes the helper of a volume, or waits until the engine has done so.
     pub(crate) async fn remove_helper_of(&self, volume: &str) -> Result<(), Error> {
+        self.wait_for_creations(volume).await;
         self.remove_by_force(&helper_name(volume)).await
     }
 

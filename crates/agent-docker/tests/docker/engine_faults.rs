@@ -8,6 +8,7 @@ use futures::StreamExt as _;
 use regent_agent_docker::{DockerOptions, DockerRuntime};
 use regent_harness::docker::Engine;
 use regent_harness::eventually;
+use regent_runtime::saves::{Access, HelperSpec, HomeAccess as _};
 use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeEvent, StartSpec};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -138,6 +139,47 @@ async fn close_waits_for_a_cancelled_creation() {
     assert!(!agent.container("closing-1").is_empty());
     agent.open().await.clean_up(spec.token).await.unwrap();
     assert_eq!(engine.docker(&["ps", "--all", "--quiet"]), "");
+}
+
+/// Regression: the engine created the helper of a cancelled save after the home's removal, and the volume with it.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn cancelled_save_leaves_no_volume() {
+    let engine = Engine::start();
+    let agent = TestAgent::new(&engine, "cancelled");
+    let socket = agent.data.path().join("slow.sock");
+    let delayed = Arc::new(Notify::new());
+    tokio::spawn(delay_requests(
+        UnixListener::bind(&socket).unwrap(),
+        engine.host.clone(),
+        "/create?name=regent-home-".to_owned(),
+        delayed.clone(),
+    ));
+    let options = DockerOptions {
+        host: format!("unix://{}", socket.display()),
+        ..agent.options()
+    };
+    let runtime = agent.open_with(options).await;
+    let spec = spec(&agent.id, "s", SLEEP);
+    runtime.start(&spec).await.unwrap();
+    stop(&runtime, &spec).await;
+    let save = HelperSpec {
+        home: spec.new_home().unwrap(),
+        user_id: spec.user_id,
+        access: Access::Read,
+        is_background: false,
+    };
+    let home = save.home.home_id;
+
+    tokio::select! {
+        started = runtime.start_helper(save) => panic!("not delayed: {:?}", started.err()),
+        () = delayed.notified() => {}
+    }
+    runtime.remove_home(home, spec.token).await.unwrap();
+    runtime.close().await;
+
+    let volumes = engine.docker(&["volume", "ls", "--quiet", "--filter", "name=regent-home-"]);
+    assert_eq!(volumes, "");
 }
 
 /// Forwards connections to the engine, and delays the requests for one path.
