@@ -91,6 +91,7 @@ pub(super) fn note(state: &State, saves: &Saves) -> Option<String> {
         .or_else(|| inexact(saves))
 }
 
+/// Returns the progress of a drain. `state` can be older than `agent`: a follower answers a write before it applies it.
 pub(super) fn drain(state: &State, agent: &Agent) -> DrainStatus {
     let homes: Vec<_> = state.homes_to_drain(&agent.id).collect();
     let describe = |home: &SavedHome| {
@@ -105,10 +106,75 @@ pub(super) fn drain(state: &State, agent: &Agent) -> DrainStatus {
             .or_else(|| home.saves.jobs.errors.values().next().cloned())?;
         Some(format!("{}: {why}", name(&home.record)))
     };
+    // An older state lists no idle homes, because they have no reason to move yet.
+    let is_current = state.revision() >= agent.changed;
     DrainStatus {
-        complete: agent.allocated.live() == 0 && homes.is_empty(),
+        complete: is_current && agent.allocated.live() == 0 && homes.is_empty(),
         homes: homes.len(),
         unsaved_homes: state.unsaved_homes(&agent.id),
         details: homes.iter().filter_map(describe).take(MAX_NAMED).collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use regent_state::operation::{InitCluster, RegisterAgent};
+    use regent_state::record::{AgentFields, Capabilities, Capacity, Scheduling};
+    use regent_state::{Caller, Leadership, Meta, Operation, Request};
+    use regent_types::{AgentId, ClusterId, NodeId, Revision, UserName};
+
+    use super::*;
+
+    fn apply(state: &mut State, operation: Operation) {
+        let meta = Meta {
+            revision: Revision(state.revision().0 + 1),
+            leadership: Leadership::default(),
+            at: 1,
+        };
+        let request = Request {
+            caller: Caller::Node(NodeId(1)),
+            idempotency: None,
+            operation,
+        };
+        state.apply(&meta, &request).unwrap();
+    }
+
+    /// Regression: `agent drain --wait` returned before any home had moved.
+    #[test]
+    fn lagging_follower_reports_no_complete_drain() {
+        let id = AgentId::new("a").unwrap();
+        let init = InitCluster {
+            cluster_id: ClusterId::new("c").unwrap(),
+            admin: UserName::new("admin").unwrap(),
+            password_hash: None,
+            token: None,
+        };
+        let register = RegisterAgent {
+            id: id.clone(),
+            platform: String::new(),
+            region: String::new(),
+            capacity: Capacity::default(),
+            labels: std::collections::BTreeMap::new(),
+            allowed_users: None,
+            allowed_groups: None,
+            metadata: "{}".to_owned(),
+            capabilities: Capabilities::default(),
+            optional: AgentFields::default(),
+        };
+        let mut leader = State::new();
+        apply(&mut leader, Operation::InitCluster(init));
+        apply(&mut leader, Operation::RegisterAgent(register));
+        let follower = leader.clone();
+
+        let start_drain = Operation::SetScheduling {
+            id: id.clone(),
+            scheduling: Scheduling::Draining { deadline: None },
+            deadline_ms: None,
+        };
+        apply(&mut leader, start_drain);
+
+        let agent = leader.agent(&id).unwrap();
+        assert!(drain(&leader, agent).complete);
+        assert!(!drain(&follower, agent).complete);
     }
 }
