@@ -258,7 +258,8 @@ fn require_no_homes(state: &State, id: &AgentId) -> Result<(), Rejection> {
     if kept > 0 {
         return Err(Rejection::WrongState(format!(
             "agent {id} has {kept} persistent homes or homes of sleeping sessions; see `regent home list --agent {id}`. \
-             A drain, or `regent agent lost`, moves those that are saved. Delete the others, or use --force to leave them behind"
+             A drain, or `regent agent lost`, moves those that are saved: try again once they have moved. Delete those that \
+             stay, or leave them behind with `regent agent delete {id} --force`"
         )));
     }
 
@@ -268,7 +269,8 @@ fn require_no_homes(state: &State, id: &AgentId) -> Result<(), Rejection> {
     if unknown > 0 {
         return Err(Rejection::WrongState(format!(
             "agent {id} has {unknown} unknown homes, which may have no other copy. An admin sees them in \
-             `regent home list --agent {id}`, and can assign or delete them; --force leaves them behind"
+             `regent home list --agent {id}`, and can assign or delete them. \
+             `regent agent delete {id} --force` leaves them behind"
         )));
     }
     Ok(())

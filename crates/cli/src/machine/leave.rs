@@ -194,5 +194,5 @@ async fn remove_agent(client: &Client, id: &AgentId, deadline: HumanDuration) ->
     client
         .delete_agent(id, force)
         .await
-        .with_context(|| format!("`regent agent delete {id}` failed"))
+        .context("cannot delete the agent; resolve this, then repeat `regent leave` without --force")
 }

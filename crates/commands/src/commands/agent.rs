@@ -251,7 +251,7 @@ pub async fn drain(
     if let Some(count @ 1..) = agent.drain.as_ref().map(|drain| drain.unsaved_homes) {
         output::note(&format!(
             "homes that are not saved and stay on agent {id}: {count}. Saves need an agent for processes or Docker, --home-store on \
-             a node, and a template without `save: false`"
+             a node, and a template without `save: false`. An unknown home needs `regent home assign` first"
         ));
     }
     while wait && agent.drain.as_ref().is_none_or(|drain| !drain.complete) {
