@@ -51,7 +51,9 @@ def rotation(network):
     eventually(laptop.run, "cat load.log; rm written")
     m3.run("regent cluster rotate-keys")
 
-    assert not peer_accepts(thief, m2) and not peer_accepts(thief, m3)
+    # Each node drops the old CA at its next look at the log.
+    for node in m2, m3:
+        eventually(assert_peer_rejects, thief, node)
     # Agents fetch the new CA at once, and stored logins once an hour.
     laptop.use_fake_clock()
     laptop.set_clock(3600)
@@ -91,6 +93,10 @@ def peer_accepts(thief, node):
     errors = thief.attempt(connect, "\0" * 1000).stderr
     assert "CONNECTION ESTABLISHED" in errors, errors
     return "alert" not in errors
+
+
+def assert_peer_rejects(thief, node):
+    assert not peer_accepts(thief, node), f"{node.name} accepts the old CA"
 
 
 def fencing_tokens(node):
