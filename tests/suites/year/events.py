@@ -196,4 +196,5 @@ class Events:
 
         self.operator.wait_for_end_of("store_awaited")
         for user in visitors:
+            self.rack.eventually(self.operator.return_home, user)
             self.rack.eventually(user.check_snapshot)

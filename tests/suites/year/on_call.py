@@ -95,6 +95,21 @@ class Operator:
         if (machine.files / path[1:]).exists():
             self.repair("restore", machine, f"rm -r {path}")
 
+    def return_home(self, user):
+        """Assigns a home that is newer than the backup and had no save, as docs/operate/recovery.md says."""
+        homes = self.rack.query(f"regent home list --user {user.name}")
+        if any(home["name"] == user.home.name for home in homes):
+            return
+        assert not user.home.snapshot_steps, f"lost files: the restore has not found the saved home {user.home.name}"
+
+        prefix = f"home/{user.name}/"
+        problems = self.status()["problems"]
+        unknown = [one["subject"] for one in problems if one["code"] == "home_unknown" and one["subject"].startswith(prefix)]
+        assert len(unknown) == 1, f"the status must name one unknown home of {user.name}: {problems}"
+        name = unknown[0].removeprefix(prefix)
+        command = f"regent home assign {name} --user {user.name} --to {user.name} --as {user.home.name}"
+        self.repair("restore", self.rack.reachable()[0], command)
+
     def repair(self, cause, machine, command):
         """Runs a command that must work at the first attempt, and returns all that it prints."""
         self.repairs.append((self.rack.day, cause, re.sub(r"join \S+", "join TOKEN", command)))
