@@ -195,9 +195,14 @@ impl Watch<'_> {
     /// Returns the id of the store, and creates it for a new one. A folder that has lost its id is probably not mounted.
     async fn identify(&self, store: &HomeStore) -> Result<StoreId, String> {
         let checked = store.check().await;
-        if checked.is_ok() || store.has_id_file().await {
+        if checked.is_ok() {
             return checked;
         }
+        if store.has_id_file().await {
+            // Another node with the same store may have created the file after the first check.
+            return store.check().await;
+        }
+
         // A node that has just started may not have applied its record yet.
         let view = self.cluster.read().await.map_err(|error| error.to_string())?;
         let had_id = view.state.stores().any(|(node, old)| {
