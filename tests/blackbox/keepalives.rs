@@ -96,24 +96,25 @@ async fn heartbeats_and_keepalives_do_not_write_to_the_log() {
         async move { Holder::start(&api, number).await }
     });
     let mut holders = futures::future::join_all(starts).await;
-
-    // The first period can count a late entry of the set-up. Renewals that write would show in every period.
-    eventually("a period of renewals without a log entry", async || {
-        let before = applied_index(&dev).await;
-        // Longer than the TTL, so that leases without renewal would expire.
-        let end = Instant::now() + TTL * 3 / 2;
-        while Instant::now() < end {
-            futures::future::join_all(holders.iter_mut().map(Holder::renew)).await;
-            tokio::time::sleep(TTL / 5).await;
-        }
-        (applied_index(&dev).await == before).then_some(())
-    })
-    .await;
+    let before = applied_index(&dev).await;
+    // Longer than the TTL, so that leases without renewal would expire.
+    let end = Instant::now() + TTL * 3 / 2;
+    let mut rounds = 0_u32;
+    while Instant::now() < end {
+        futures::future::join_all(holders.iter_mut().map(Holder::renew)).await;
+        rounds += 1;
+        tokio::time::sleep(TTL / 5).await;
+    }
     let held = dev.api(1).get("leases?limit=1000").await.ok(200);
     let kept = held["leases"].as_array().unwrap().iter();
     let kept = kept.filter(|lease| lease["name"].as_str().unwrap().starts_with("kept/"));
     assert_eq!(kept.count(), SOCKETS * LEASES);
-
+    assert_eq!(
+        applied_index(&dev).await,
+        before,
+        "{rounds} rounds of {} keepalives wrote to the log",
+        SOCKETS * LEASES
+    );
     // Without renewals, the leases must expire.
     let mut last = holders.pop().unwrap();
     last.renew().await;
