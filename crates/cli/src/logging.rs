@@ -4,6 +4,8 @@
 //! Logging never blocks the process: a separate thread writes the lines. If stderr is blocked, full or closed, new lines are
 //! dropped when the queue is full, and counted in `regent_log_lines_dropped_total`. `tracing-appender` is not used, because
 //! it writes to stdout when the process ends, which can block.
+//!
+//! Invariant: the error that ends the process is written in one piece, and no log line follows it.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
@@ -31,6 +33,8 @@ const QUIET_LIBRARIES: &str = "bollard=warn,tungstenite=warn";
 const MAX_QUEUED_LINES: usize = 16_384;
 /// Timeout for writing the remaining lines when the process ends.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout if an error follows those lines. Longer, because the operator needs the error even from an overloaded machine.
+const ERROR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Queue of this process, or `None` if logging is not started.
 static QUEUE: Mutex<Option<Queue>> = Mutex::new(None);
@@ -56,14 +60,14 @@ pub(crate) fn start(format: LogFormat, traces: Option<&Traces>) -> anyhow::Resul
     Ok(())
 }
 
-/// Writes the remaining lines, followed by the error that ends this process.
+/// Writes the remaining lines, followed by the error that ends this process. Later lines are dropped.
 pub(crate) fn stop(error: Option<&anyhow::Error>) {
-    let queue = QUEUE.lock().take();
-    if let Some(mut queue) = queue {
-        if let Some(error) = error {
-            let _ = writeln!(queue, "regent: {error:#}");
-        }
-        queue.drain(Instant::now() + STOP_TIMEOUT);
+    // Locked until the end, so that a second caller cannot end the process while the lines are written.
+    let mut started = QUEUE.lock();
+    let Some(queue) = started.take() else { return };
+    match error {
+        Some(error) => queue.close(format!("regent: {error:#}\n"), ERROR_TIMEOUT),
+        None => queue.close(String::new(), STOP_TIMEOUT),
     }
 }
 
@@ -84,8 +88,8 @@ struct Queue(SyncSender<Item>);
 
 enum Item {
     Line(Vec<u8>),
-    /// Requests a notification after all earlier lines are written.
-    Drain(SyncSender<()>),
+    /// Ends the log with this text. The thread notifies `done` after writing it.
+    Last { text: String, done: SyncSender<()> },
 }
 
 impl Queue {
@@ -96,7 +100,11 @@ impl Queue {
                 match item {
                     // There is no other place to report a failed write.
                     Item::Line(line) => drop(target.write_all(&line)),
-                    Item::Drain(done) => drop(done.send(())),
+                    Item::Last { text, done } => {
+                        let _ = target.write_all(text.as_bytes());
+                        let _ = done.send(());
+                        return;
+                    }
                 }
             }
         };
@@ -104,10 +112,11 @@ impl Queue {
         Ok(Self(sender))
     }
 
-    /// Waits until all lines are written or the deadline has passed.
-    fn drain(&self, deadline: Instant) {
-        let (done, drained) = sync_channel(1);
-        let mut item = Item::Drain(done);
+    /// Ends the log with `text`, and waits until it is written or the timeout has passed. A full queue only delays the text.
+    fn close(&self, text: String, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
+        let (done, written) = sync_channel(1);
+        let mut item = Item::Last { text, done };
         while let Err(TrySendError::Full(rejected)) = self.0.try_send(item) {
             if Instant::now() >= deadline {
                 return;
@@ -115,7 +124,7 @@ impl Queue {
             item = rejected;
             std::thread::sleep(Duration::from_millis(10));
         }
-        let _ = drained.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+        let _ = written.recv_timeout(deadline.saturating_duration_since(Instant::now()));
     }
 }
 
@@ -154,6 +163,23 @@ mod tests {
         }
     }
 
+    /// Regression: a line of another thread landed within the error, and a full queue dropped the error.
+    #[test]
+    fn fatal_error_is_whole_and_last() {
+        let (release, released) = mpsc::channel();
+        let (written, writes) = mpsc::channel();
+        let mut queue = Queue::new(BlockedWriter(released, written)).unwrap();
+        for _ in 0..2 * MAX_QUEUED_LINES {
+            queue.write_all(b"early\n").unwrap();
+        }
+        *QUEUE.lock() = Some(queue.clone());
+        drop(release);
+        stop(Some(&anyhow::anyhow!("cause").context("stopped")));
+        queue.write_all(b"late\n").unwrap();
+        drop(queue);
+        assert_eq!(writes.iter().last().unwrap(), b"regent: stopped: cause\n");
+    }
+
     #[test]
     fn blocked_stderr_drops_lines_without_delay() {
         let (release, released) = mpsc::channel();
@@ -163,7 +189,7 @@ mod tests {
             queue.write_all(b"line\n").unwrap();
         }
         drop(release);
-        queue.drain(Instant::now() + Duration::from_mins(1));
+        queue.close(String::new(), Duration::from_mins(1));
         let written = lines.try_iter().count();
         // The thread may have taken one line from the queue before it was full.
         assert!(

@@ -99,8 +99,10 @@ pub fn error(error: &anyhow::Error) {
 
 fn message(text: &str) {
     let lines: Vec<_> = text.split('\n').map(printable).collect();
+    // One write, because other processes may share stderr, such as the program of `lease hold`.
+    let message = format!("regent: {}\n", lines.join("\n"));
     // There is no other place to report a failed write.
-    let _ = writeln!(io::stderr().lock(), "regent: {}", lines.join("\n"));
+    let _ = io::stderr().write_all(message.as_bytes());
 }
 
 /// Removes colours and overwritten text from the output of a program. Other control characters are escaped when it is printed.
