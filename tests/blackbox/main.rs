@@ -1,9 +1,13 @@
 //! Black-box tests of the `regent` binary, with real processes and signals.
 //!
 //! Most tests start a cluster of their own with `regent dev` on free ports. They wait for conditions, never for fixed times.
+//!
+//! Modules that need a switch in the program, or a tool for nearly all tests, are compiled only with the feature `testing`.
 
 // The lints exempt only functions with #[test], but all code here is test code.
 #![allow(clippy::unwrap_used, clippy::print_stderr)]
+// Some functions serve only the modules of that feature.
+#![cfg_attr(not(feature = "testing"), allow(dead_code))]
 
 mod agent_outage;
 mod architecture;
@@ -16,9 +20,13 @@ mod console;
 mod data_directory;
 mod dev_cleanup;
 mod disk;
+#[cfg(feature = "testing")]
 mod durability;
+#[cfg(feature = "testing")]
 mod engines;
+#[cfg(feature = "testing")]
 mod exclusive;
+#[cfg(feature = "testing")]
 mod faults;
 mod folders;
 mod frozen;
@@ -60,6 +68,7 @@ mod set_up;
 mod ssh;
 mod streamspace_agent;
 mod streamspace_compatibility;
+#[cfg(feature = "testing")]
 #[path = "../suites/tests.rs"]
 mod suites;
 mod survival;
@@ -71,4 +80,5 @@ mod trace_settings;
 mod traces;
 mod transfer;
 mod unhealthy_agent;
+#[cfg(feature = "testing")]
 mod upgrade;

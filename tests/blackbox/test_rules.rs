@@ -1,7 +1,8 @@
-//! Checks the sources for ways in which a test could pass without running, or never run.
+//! Checks the sources for ways in which a test could pass without running, or never run, and the program for switches.
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 /// A test that returns early because a tool is missing shows `ok`. This check does not see the functions that a test calls.
 #[test]
@@ -48,6 +49,16 @@ fn libraries_have_no_tests_that_cargo_leaves_out() {
             );
         }
     }
+}
+
+/// Only the feature `testing` may add switches. A dependency that enabled it would put them into each installation.
+#[test]
+fn program_has_switches_only_with_the_feature() {
+    let search = Command::new("grep")
+        .args(["-qF", "REGENT_TEST_FAULT", regent_harness::regent()])
+        .status();
+    let expected = i32::from(!cfg!(feature = "testing"));
+    assert_eq!(search.unwrap().code(), Some(expected));
 }
 
 /// Returns the name and the body of each test. Relies on the indentation of rustfmt.

@@ -89,7 +89,10 @@ struct Queue(SyncSender<Item>);
 enum Item {
     Line(Vec<u8>),
     /// Ends the log with this text. The thread notifies `done` after writing it.
-    Last { text: String, done: SyncSender<()> },
+    Last {
+        text: String,
+        done: SyncSender<()>,
+    },
 }
 
 impl Queue {

@@ -16,7 +16,7 @@
 //! - Actions with a fencing token older than the highest seen are rejected.
 //! - `list` finds every running session, even if its start was never recorded.
 //!
-//! `conformance` (feature `testing`) tests these rules for any runtime. The crate `linux` has the tools for implementing them.
+//! `tests/support/conformance` tests these rules for any runtime. The crate `linux` has the tools for implementing them.
 
 use std::fmt;
 use std::time::Duration;
@@ -37,8 +37,6 @@ use crate::exec::{LogStream, StartedProgram};
 use crate::stamps::HomeStamp;
 
 mod blocking;
-#[cfg(feature = "testing")]
-pub mod conformance;
 pub mod disk;
 pub mod engine_log;
 mod error;

@@ -2,7 +2,6 @@
 //!
 //! `tables` lists the tables. Everything else here works for any table of that list.
 
-#[cfg(any(test, feature = "testing"))]
 mod check;
 pub(crate) mod codec;
 mod correction;

@@ -131,7 +131,7 @@ pub(crate) fn spec(agent: &AgentId, session: &str, script: &str) -> StartSpec {
         folders: Vec::new(),
         memory_bytes: None,
         generation: 1,
-        home: regent_runtime::conformance::home(session),
+        home: regent_conformance::home(session),
         exclusive: None,
         is_automatic_restart: false,
         disk: None,

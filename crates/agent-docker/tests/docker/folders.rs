@@ -2,8 +2,9 @@
 
 use std::process::Command;
 
+use regent_conformance as conformance;
 use regent_harness::docker::Engine;
-use regent_runtime::{Runtime as _, conformance};
+use regent_runtime::Runtime as _;
 
 use crate::Target;
 use crate::agent::{TestAgent, assert_refuses_link};

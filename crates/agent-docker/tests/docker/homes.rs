@@ -1,8 +1,9 @@
 //! Owners and mount points of homes.
 
+use regent_conformance as conformance;
 use regent_harness::docker::Engine;
+use regent_runtime::Runtime as _;
 use regent_runtime::saves::{Access, HelperSpec, HomeAccess as _};
-use regent_runtime::{Runtime as _, conformance};
 use regent_types::template::ManifestMount;
 
 use crate::agent::{SLEEP, TestAgent, assert_refuses_link, spec, stop};

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
 use regent_agent_docker::DockerOptions;
+use regent_conformance::{self as conformance, Address, Surroundings};
 use regent_harness::connections::{AVOID_ROUTES, OPEN_FAST, OPEN_MANY};
 use regent_harness::docker::Engine;
 use regent_harness::{eventually, require_programs};
-use regent_runtime::conformance::{self, Address, Surroundings};
 use regent_runtime::{Runtime as _, RuntimeError, StartSpec};
 use regent_types::template::Network;
 

@@ -19,8 +19,9 @@ mod sessions;
 mod suites;
 
 use futures::future::{BoxFuture, FutureExt as _};
+use regent_conformance as conformance;
 use regent_harness::docker::Engine;
-use regent_runtime::{Runtime, StartSpec, conformance};
+use regent_runtime::{Runtime, StartSpec};
 use regent_types::SessionName;
 
 use agent::{SERVE_PORTS, SLEEP, TestAgent, spec, with_port};

@@ -1,7 +1,7 @@
 //! Runs the conformance suite that every runtime has to pass.
 
 use futures::future::BoxFuture;
-use regent_runtime::conformance::{Target, check, check_containment, check_folders};
+use regent_conformance::{Target, check, check_containment, check_folders};
 use regent_runtime::{HibernateMode, Runtime, StartSpec};
 use regent_types::SessionName;
 

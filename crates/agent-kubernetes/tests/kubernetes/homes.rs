@@ -2,7 +2,8 @@
 
 use futures::future::join_all;
 use regent_agent_kubernetes::{KubernetesOptions, KubernetesRuntime};
-use regent_runtime::{Runtime as _, StartSpec, conformance};
+use regent_conformance as conformance;
+use regent_runtime::{Runtime as _, StartSpec};
 
 use crate::namespace::{TestNamespace, output, patched, yaml};
 

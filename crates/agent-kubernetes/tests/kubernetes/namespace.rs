@@ -288,7 +288,7 @@ pub(crate) fn session(name: &str) -> SessionName {
 /// Returns a start request for a session that runs a shell script.
 pub(crate) fn shell(name: SessionName, line: &str) -> StartSpec {
     StartSpec {
-        home: regent_runtime::conformance::home(name.as_str()),
+        home: regent_conformance::home(name.as_str()),
         session: name,
         start_id: StartId::new(1, 1),
         token: FencingToken(7),

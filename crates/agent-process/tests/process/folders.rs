@@ -3,7 +3,8 @@
 use std::fs;
 
 use regent_agent_process::SandboxOptions;
-use regent_runtime::{Runtime as _, conformance};
+use regent_conformance as conformance;
+use regent_runtime::Runtime as _;
 
 use crate::Data;
 use crate::sandbox::on_machines;

@@ -22,11 +22,11 @@ use futures::future::{BoxFuture, FutureExt};
 use nix::sys::signal::{self, Signal};
 use nix::unistd::Pid;
 use regent_agent_process::{ProcessOptions, ProcessRuntime, SandboxOptions};
+use regent_conformance as conformance;
 use regent_harness::{eventually, require_programs};
 use regent_linux::lifeline::{Lifeline, ProcessId};
 use regent_runtime::{
     ContainerSpec, Exit, ObservedState, PortSpec, Runtime, RuntimeError, RuntimeEvent, SessionRef, StartSpec,
-    conformance,
 };
 use regent_types::{AgentId, FencingToken, SessionName, StartId, TemplateName, UserName};
 

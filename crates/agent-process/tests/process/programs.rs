@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use regent_conformance as conformance;
 use regent_harness::eventually;
 use regent_runtime::exec::StartedProgram;
-use regent_runtime::{Exit, ObservedState, Runtime, StartSpec, conformance};
+use regent_runtime::{Exit, ObservedState, Runtime, StartSpec};
 use regent_types::stream::ExecRequest;
 use tokio::io::AsyncWriteExt as _;
 

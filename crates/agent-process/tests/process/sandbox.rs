@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use regent_agent_process::{ProcessRuntime, SandboxOptions};
+use regent_conformance::{self as conformance, Address, Surroundings};
 use regent_harness::connections::{AVOID_ROUTES, OPEN_FAST, OPEN_MANY};
 use regent_harness::{require_namespaces, require_programs, require_sandbox};
 use regent_linux::firewall::ConnectionLimit;
-use regent_runtime::conformance::{self, Address, Surroundings};
 use regent_runtime::{PortSpec, Runtime as _, RuntimeError, StartSpec};
 use regent_types::StartId;
 use regent_types::stream::PortTarget;

@@ -201,7 +201,7 @@ impl Link {
             run: 1,
             action: action.to_owned(),
             payload: json!({
-                "sessionId": session, "startId": "1-1", "homeId": regent_runtime::conformance::home(session).id, "generation": 1, "user": "alice", "template": "demo",
+                "sessionId": session, "startId": "1-1", "homeId": regent_conformance::home(session).id, "generation": 1, "user": "alice", "template": "demo",
                 "templateManifest": { "metadata": { "name": "demo" }, "spec": { "command": ["true"] } }
             }),
             token: FencingToken(token),

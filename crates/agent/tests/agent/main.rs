@@ -601,7 +601,7 @@ async fn replica_releases_the_lease_if_it_cannot_raise_the_fence() {
 fn start_command(id: &str, session: &str, token: u64) -> CommandFrame {
     serde_json::from_value(json!({
         "commandId": id, "run": 1, "action": "start_session", "token": token, "attempt": 1, "payload": {
-            "sessionId": session, "startId": "1-1", "homeId": regent_runtime::conformance::home(session).id, "generation": 1, "user": "alice", "template": "demo",
+            "sessionId": session, "startId": "1-1", "homeId": regent_conformance::home(session).id, "generation": 1, "user": "alice", "template": "demo",
             "templateManifest": { "metadata": { "name": "demo" }, "spec": { "command": ["true"] } } }
     }))
     .unwrap()

@@ -84,6 +84,7 @@ async fn quickly_restarted_leader_causes_an_election() -> Test {
 }
 
 /// A firewall can make a healthy leader look as if its process had ended.
+#[cfg(feature = "testing")]
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_suspicion_does_not_replace_the_leader() -> Test {
     let mut cluster = Cluster::plan().await;

@@ -345,6 +345,7 @@ async fn cluster_time_is_consistent_and_monotonic() -> Test {
 }
 
 /// A node whose state diverged must neither serve requests nor lead.
+#[cfg(feature = "testing")]
 #[tokio::test(flavor = "multi_thread")]
 async fn diverged_node_stops_serving() -> Test {
     let cluster = Cluster::start().await;

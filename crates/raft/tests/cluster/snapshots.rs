@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use regent_harness::until;
-use regent_raft::{SnapshotPolicy, StartError, workbench::Workbench};
+use regent_raft::{SnapshotPolicy, StartError};
 use regent_state::Operation;
 
 use crate::support::{Cluster, Test, make_user, soon, start};
@@ -87,6 +87,7 @@ async fn leader_replaces_damaged_snapshot_before_sending() -> Test {
     Ok(())
 }
 
+#[cfg(feature = "testing")]
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_usable_snapshot_needs_one_from_a_peer() -> Test {
     let mut cluster = Cluster::start_with(SnapshotPolicy { every: 30, keep: 5 }).await;
@@ -97,7 +98,7 @@ async fn node_without_usable_snapshot_needs_one_from_a_peer() -> Test {
         written += 80;
         cluster.converge().await;
         cluster.stop_node(victim).await;
-        let mut log = Workbench::on(&cluster.disks[&victim])?;
+        let mut log = regent_raft::workbench::Workbench::on(&cluster.disks[&victim])?;
         let purged = log.contents().await?.purged;
         log.close().await;
         if purged.is_some() {

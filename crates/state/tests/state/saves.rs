@@ -9,6 +9,8 @@ mod history;
 mod mirrors;
 mod moves;
 mod recovery;
+#[cfg(feature = "testing")]
+mod seeded_faults;
 mod stores;
 
 use std::collections::{BTreeMap, BTreeSet};

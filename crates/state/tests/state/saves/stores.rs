@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use regent_state::faults::{HOME_FAULT, HomeFault};
 use regent_state::operation::{JobResult, MirrorResult, ReportJob, ReportMirror, Upload};
 use regent_state::{Caller, MirrorJob, Operation, State};
 use regent_types::id::FileName;
@@ -26,42 +25,6 @@ fn any_machine_can_be_lost_while_the_status_says_so() {
         .map(|seed| Model::run(seed, Faults::Disks).stores.losses)
         .sum();
     assert!(losses >= seeds() / 3, "only {losses} losses");
-}
-
-/// Regression: both copies of a home were on one machine.
-#[test]
-#[should_panic(expected = "depends on machine")]
-fn copies_on_one_machine_are_found() {
-    search(HomeFault::MachinesIgnored);
-}
-
-/// Regression: a disk that was mounted again replaced newer saves.
-#[test]
-#[should_panic(expected = "back in time")]
-fn outdated_folder_is_found() {
-    search(HomeFault::AnyFolderTrusted);
-}
-
-/// Regression: a restored cluster ignored the saves after its backup.
-#[test]
-#[should_panic(expected = "the restore has changed the saves")]
-fn restore_that_ignores_later_saves_is_found() {
-    search(HomeFault::ManifestsIgnored);
-}
-
-/// Regression: each revert deleted an earlier save.
-#[test]
-#[should_panic(expected = "lost a recent save")]
-fn revert_that_shortens_the_history_is_found() {
-    search(HomeFault::RevertShortensHistory);
-}
-
-/// Runs the model with a fault until it panics.
-fn search(fault: HomeFault) {
-    HOME_FAULT.set(Some(fault));
-    for seed in 0..100 {
-        Model::run(seed, Faults::Disks);
-    }
 }
 
 /// One file stands for all that a save has added.

@@ -5,8 +5,10 @@ use std::time::Duration;
 use regent_types::{HomeId, Revision, UserId};
 
 use super::{GRACE, Rule, Target, Violation, exited, latest, name, newest, next, programs};
-use crate::stamps::HomeStamp;
-use crate::{Exit, FULL_GRACE, HibernateMode, ObservedState, Runtime, RuntimeError, StartId, StartSpec};
+use regent_runtime::stamps::HomeStamp;
+use regent_runtime::{
+    Exit, FULL_GRACE, HibernateMode, ObservedState, Runtime, RuntimeError, StartId, StartSpec,
+};
 
 pub(super) async fn homes(target: &dyn Target) -> Result<(), Violation> {
     let rule = Rule("a start gets the home with its id, and only `remove_home` deletes that");

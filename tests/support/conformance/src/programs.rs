@@ -8,8 +8,8 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
 use super::{EVENT_TIMEOUT, GRACE, Rule, Target, Violation, name, newest};
-use crate::exec::{LogStream, NOT_FOUND, StartedProgram, detached};
-use crate::{Runtime, RuntimeError, StartSpec};
+use regent_runtime::exec::{LogStream, NOT_FOUND, StartedProgram, detached};
+use regent_runtime::{Runtime, RuntimeError, StartSpec};
 
 pub(super) async fn logs(target: &dyn Target) -> Result<(), Violation> {
     let rule = Rule("the log has both outputs with their times, and ends with the session");

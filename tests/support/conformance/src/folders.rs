@@ -6,9 +6,9 @@ use regent_types::{UserId, UserName};
 
 use super::isolation::Shell;
 use super::{Rule, Target, Violation, name};
-use crate::disk::DiskTarget;
-use crate::folders::open_files;
-use crate::{FolderMount, RuntimeError, StartSpec};
+use regent_runtime::disk::DiskTarget;
+use regent_runtime::folders::open_files;
+use regent_runtime::{FolderMount, RuntimeError, StartSpec};
 
 const PATH: &str = "/shared/team";
 /// Size of the file `large` that [`CREATE`] writes.

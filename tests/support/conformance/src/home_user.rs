@@ -4,7 +4,7 @@ use regent_types::template::ManifestMount;
 
 use super::programs::{end, start};
 use super::{GRACE, Rule, Violation};
-use crate::{Runtime, StartId, StartSpec};
+use regent_runtime::{Runtime, StartId, StartSpec};
 
 /// Prints the owners of all entries and the mode of a private file. Then writes as the initial user of the container.
 const USE: &str = r#"set -e; cd "$HOME"; umask 077

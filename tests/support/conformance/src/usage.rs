@@ -5,7 +5,7 @@ use tokio::time::Instant;
 
 use super::programs::start;
 use super::{EVENT_TIMEOUT, GRACE, Rule, Target, Violation, name, newest};
-use crate::RuntimeError;
+use regent_runtime::RuntimeError;
 
 /// Keeps 4 MiB in a variable, and uses all the CPU that it gets. Its children end quickly, so only their parent knows their time.
 const LOAD: &str = "sleep 1000 & sleep 1000 & x=a; for i in 1 2 3 4 5 6 7 8 9 10 11; do x=$x$x$x$x; done

@@ -12,7 +12,7 @@ use regent_types::{UserId, UserName};
 
 use super::programs::{end, start};
 use super::{GRACE, Rule, Target, Violation, exchange, name};
-use crate::{HibernateMode, ObservedState, Runtime, StartSpec};
+use regent_runtime::{HibernateMode, ObservedState, Runtime, StartSpec};
 
 /// Host name or IP address, and a TCP port.
 pub type Address = (String, u16);
@@ -248,7 +248,7 @@ async fn environment(target: &dyn Target, provides_user: bool) -> Result<(), Vio
     rule.equal(
         "host name, which all sessions share",
         host.trim(),
-        crate::HOST_NAME,
+        regent_runtime::HOST_NAME,
     )?;
     if provides_user {
         let user = r#"set -e; [ -x "$SHELL" ]; id -gn >/dev/null; echo "$(whoami) $USER $LOGNAME""#;

@@ -23,14 +23,14 @@ use regent_types::{FencingToken, HomeId, SessionName};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
 
-use super::{
-    Exit, HibernateMode, HomeSpec, ObservedState, Runtime, RuntimeError, RuntimeEvent, StartId, StartSpec,
-};
-use crate::fence::FenceError;
 pub use exclusive::check_exclusive;
 pub use folders::{check_folders, folder_writer};
 pub use home_user::check_home_users;
 pub use isolation::{Address, Surroundings, check_containment, check_isolation};
+use regent_runtime::fence::FenceError;
+use regent_runtime::{
+    Exit, HibernateMode, HomeSpec, ObservedState, Runtime, RuntimeError, RuntimeEvent, StartId, StartSpec,
+};
 
 /// Timeout for an event. Only a runtime that fails the test waits this long.
 const EVENT_TIMEOUT: Duration = Duration::from_mins(1);

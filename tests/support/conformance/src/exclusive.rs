@@ -15,7 +15,9 @@ use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
 use super::{EVENT_TIMEOUT, GRACE, Rule, Target, Violation, name, newest, programs};
-use crate::{Exclusive, Exit, HibernateMode, Observed, ObservedState, Runtime, RuntimeError, StartSpec};
+use regent_runtime::{
+    Exclusive, Exit, HibernateMode, Observed, ObservedState, Runtime, RuntimeError, StartSpec,
+};
 
 /// Gives the schedule its widest margins: SIGTERM 8 s, SIGKILL 2 s and the kernel's timer 1 s before the deadline.
 const VALIDITY_MS: u64 = 40_000;

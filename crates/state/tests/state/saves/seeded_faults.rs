@@ -1,0 +1,41 @@
+//! Breaks one promise about saves at a time, and checks that the model notices.
+
+use regent_state::faults::{HOME_FAULT, HomeFault};
+
+use super::{Faults, Model};
+
+/// Regression: both copies of a home were on one machine.
+#[test]
+#[should_panic(expected = "depends on machine")]
+fn copies_on_one_machine_are_found() {
+    search(HomeFault::MachinesIgnored);
+}
+
+/// Regression: a disk that was mounted again replaced newer saves.
+#[test]
+#[should_panic(expected = "back in time")]
+fn outdated_folder_is_found() {
+    search(HomeFault::AnyFolderTrusted);
+}
+
+/// Regression: a restored cluster ignored the saves after its backup.
+#[test]
+#[should_panic(expected = "the restore has changed the saves")]
+fn restore_that_ignores_later_saves_is_found() {
+    search(HomeFault::ManifestsIgnored);
+}
+
+/// Regression: each revert deleted an earlier save.
+#[test]
+#[should_panic(expected = "lost a recent save")]
+fn revert_that_shortens_the_history_is_found() {
+    search(HomeFault::RevertShortensHistory);
+}
+
+/// Runs the model with a fault until it panics.
+fn search(fault: HomeFault) {
+    HOME_FAULT.set(Some(fault));
+    for seed in 0..100 {
+        Model::run(seed, Faults::Disks);
+    }
+}
