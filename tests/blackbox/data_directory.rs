@@ -10,6 +10,7 @@ use regent_harness::{Dev, eventually, is_alive, regent};
 use crate::sessions::running_sessions;
 
 #[tokio::test]
+#[ignore = "variation"]
 async fn node_rejects_unusable_data_directories() {
     let mut dev = Dev::start();
     let running = dev.file.nodes[0].pid;

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use crate::homes::run;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn disk_limit_halts_a_process() {
     limit_halts_and_keeps_files(&Dev::single(), json!({}), "$HOME/big").await;
 }

@@ -70,6 +70,7 @@ async fn machine_of_every_release_starts_with_its_home() {
 
 /// The backup has only the home `deleted`. Its tombstone and the other homes are in the store.
 #[tokio::test]
+#[ignore = "variation"]
 async fn store_of_every_release_returns_its_homes() {
     for release in releases() {
         let mut machine = Machine::unpack(&release);

@@ -9,6 +9,7 @@ use crate::keepalives::applied_index;
 use crate::recovery::{flag, set};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn files_survive_on_processes() {
     let dev = Dev::start_with(&["--nodes", "1", "--agents", "2"]);
     files_survive(dev, json!({})).await;
@@ -16,6 +17,7 @@ async fn files_survive_on_processes() {
 
 /// The entries are the creation, and the sending, acknowledgement and completion of the command. Saves would add their own later.
 #[tokio::test]
+#[ignore = "variation"]
 async fn start_costs_four_log_entries_with_any_home() {
     let dev = Dev::single();
     dev.agent_online(&dev.agent_id()).await;

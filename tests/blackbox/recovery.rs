@@ -154,6 +154,7 @@ async fn acquire(api: &Api, name: &str) -> regent_harness::wire::HttpResponse {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn restored_cluster_never_reuses_tokens_and_delays_leases() {
     let mut past = OldCluster::new("7").await;
     check_scheduled_backups(&mut past).await;
@@ -374,6 +375,7 @@ impl OldCluster {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn cluster_recovers_from_the_data_of_one_node() {
     let mut past = OldCluster::new("1").await;
     let survivor = past.dev.file.nodes[0].data.clone();

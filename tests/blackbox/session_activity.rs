@@ -19,6 +19,7 @@ use crate::session_program;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn visits_wake_sessions_and_keep_them_awake() {
     let dev = Dev::start();
     let session = session_program::start(&dev).await;

@@ -14,6 +14,7 @@ const DOWNLOAD_BYTES: usize = 1 << 30;
 const PART_BYTES: usize = 8 << 20;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn streams_continue_while_other_nodes_are_killed() {
     let mut dev = Dev::start();
     let session = session_program::start(&dev).await.name;

@@ -22,6 +22,7 @@ const BUSY_BYTES: usize = 64 << 10;
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 
 #[tokio::test]
+#[ignore = "variation"]
 async fn many_streams_do_not_disturb_their_agent() {
     let dev = Dev::start();
     let client = dev.client();

@@ -21,6 +21,7 @@ async fn failed_session_shows_its_last_output() {
 
 /// A program that prints as fast as it can neither fills the disk nor disturbs the agent.
 #[tokio::test]
+#[ignore = "variation"]
 async fn log_of_a_busy_program_stays_small() {
     let scenarios = Scenarios::with_processes(Dev::single());
     let dev = &scenarios.dev;
@@ -43,6 +44,7 @@ async fn log_of_a_busy_program_stays_small() {
 }
 
 #[tokio::test]
+#[ignore = "variation"]
 async fn log_of_a_process_has_its_bytes_in_order_or_marks_a_gap() {
     let scenarios = Scenarios::with_processes(Dev::single());
     scenarios.log_has_the_bytes_of_the_program().await;

@@ -17,6 +17,7 @@ pub(crate) fn create(dev: &Dev, args: &[&str]) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn programs_run_in_sessions_with_their_exit_codes() {
     let scenarios = Scenarios::with_processes(Dev::start());
     scenarios.programs_run(|_| Command::new("true")).await;

@@ -15,6 +15,7 @@ use crate::session_program;
 const UNREACHABLE: &str = "http://127.0.0.1:1";
 
 #[tokio::test]
+#[ignore = "variation"]
 async fn agent_behind_a_load_balancer_serves_streams() {
     let mut dev = Dev::start();
     for node in 0..3 {

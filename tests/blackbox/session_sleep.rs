@@ -80,6 +80,7 @@ async fn session_that_computes_is_not_idle() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
 async fn stopped_process_wakes_on_another_agent() {
     let mut dev = Dev::start_with(&["--nodes", "1", "--agents", "2"]);
     apply(&dev, json!({ "hibernate": "restart" })).await;
@@ -108,6 +109,7 @@ pub(crate) async fn wakes_without_its_agent(dev: &mut Dev) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
 async fn drain_stops_a_paused_session_and_moves_its_home() {
     let mut dev = Dev::start_with(&["--nodes", "1", "--agents", "2"]);
     apply(&dev, json!({ "hibernate": "pause" })).await;

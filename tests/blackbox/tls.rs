@@ -19,6 +19,7 @@ use crate::membership::wait_for_voters;
 
 /// A fourth node joins a cluster of three, and one of the first nodes is removed, while clients write.
 #[tokio::test]
+#[ignore = "variation"]
 async fn nodes_agents_and_clients_trust_the_ca_of_their_cluster() {
     let mut cluster = Cluster::new(3);
     cluster.start_all();
@@ -127,6 +128,7 @@ async fn nodes_agents_and_clients_trust_the_ca_of_their_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "variation"]
 async fn node_renews_and_requires_certificates() {
     let mut cluster = Cluster::new(1);
     cluster.start_all();

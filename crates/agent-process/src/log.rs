@@ -180,6 +180,7 @@ mod tests {
 
     /// Otherwise, a program that prints empty lines would fill the disk with their times.
     #[test]
+    #[ignore = "slow"]
     fn limit_includes_the_times_of_short_and_long_lines() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("log");

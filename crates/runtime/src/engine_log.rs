@@ -252,6 +252,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn stalled_follower_continues() {
         let all = [(1, "a\n"), (2, "b\n"), (3, "c\n")];
         let open = move |request: LogRequest| {

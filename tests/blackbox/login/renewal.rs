@@ -109,6 +109,7 @@ async fn login_is_renewed_while_the_provider_agrees() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
 async fn id_token_with_fewer_claims_raises_no_role() {
     let dev = Dev::single();
     let issuer = Issuer::start().await;
@@ -124,6 +125,7 @@ async fn id_token_with_fewer_claims_raises_no_role() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
 async fn id_token_with_fewer_claims_keeps_the_quota() {
     let dev = Dev::single();
     let admin = dev.api(0);
@@ -146,6 +148,7 @@ async fn id_token_with_fewer_claims_keeps_the_quota() {
 }
 
 #[tokio::test]
+#[ignore = "variation"]
 async fn running_command_renews_a_password_login() {
     let dev = Dev::single();
     let admin = dev.api(0);

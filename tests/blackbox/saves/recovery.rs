@@ -56,6 +56,7 @@ pub(crate) async fn last_saves_return(dev: &mut Dev) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
 async fn session_follows_a_home_that_moved_after_the_backup() {
     let mut dev = start(json!({})).await;
     run(

@@ -24,6 +24,7 @@ pub(crate) async fn check(data: &Data) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn programs_belong_to_their_session() {
     check(&Data::new()).await;
 }

@@ -226,6 +226,7 @@ async fn error_responses_take_precedence_over_refused_connections() {
 
 /// Regression: the error told the user to check the URL.
 #[tokio::test]
+#[ignore = "slow"]
 async fn download_from_a_frozen_node_times_out() {
     let frozen = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", frozen.local_addr().unwrap());

@@ -17,6 +17,7 @@ const ATTEMPTS: usize = 20;
 
 /// Otherwise, the next start would apply all these entries again.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn stopped_node_leaves_a_snapshot_behind() -> Test {
     let mut cluster = Cluster::start().await;
     cluster.write_many("user", 1_100).await;

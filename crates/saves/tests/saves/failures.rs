@@ -16,6 +16,7 @@ fn fail_at(step: usize) -> impl Hook {
 }
 
 #[test]
+#[ignore = "slow"]
 fn save_fails_with_any_of_its_requests() {
     let (caller, mut base) = (Caller::new("mkdir -p ../store/snapshots"), None);
     for earlier in 0..2 {

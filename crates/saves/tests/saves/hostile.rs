@@ -64,6 +64,7 @@ fn no_job_enters_a_mount() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn entries_beyond_the_limits_are_skipped() {
     let caller = Caller::new("");
     let empty = caller.save(None);

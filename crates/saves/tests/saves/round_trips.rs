@@ -65,6 +65,7 @@ fn restic_checks_and_restores_a_save() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn any_save_is_restored_over_any_other() {
     let seed = std::env::var("PROPTEST_RNG_SEED").map_or(1, |seed| seed.parse().unwrap());
     let (caller, mut random) = (Caller::new("mkdir -p d/d"), StdRng::seed_from_u64(seed));

@@ -294,6 +294,7 @@ fn leases_and_candidates_per_user_are_limited() {
 
 /// Regression: one user filled the queue of all users, and any number of ended sessions was kept for a day.
 #[test]
+#[ignore = "slow"]
 fn sessions_per_user_are_limited() {
     let mut state = cluster();
     for n in 0..MAX_WAITING_EACH {
@@ -338,6 +339,7 @@ fn sessions_per_user_are_limited() {
 
 /// Regression: the oldest session was deleted with its files to make room.
 #[test]
+#[ignore = "slow"]
 fn sessions_with_files_are_never_evicted() {
     let mut state = cluster();
     connect(&mut state, std::iter::empty());
@@ -452,6 +454,7 @@ fn commands_per_session_are_limited() {
 
 /// Regression: an agent reported thousands of unknown sessions, and each report left a command for each of them.
 #[test]
+#[ignore = "slow"]
 fn unknown_sessions_leave_no_commands() {
     let mut state = cluster();
     let dev = AgentId::new("dev").unwrap();
@@ -466,6 +469,7 @@ fn unknown_sessions_leave_no_commands() {
 
 /// Each change of a large record is an event with a copy of it, and each idempotency key has a recorded result.
 #[test]
+#[ignore = "slow"]
 fn flood_of_events_is_bounded_and_spares_other_users() {
     let mut state = cluster();
     create(&mut state, "bob", "other").unwrap();

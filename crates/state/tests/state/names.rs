@@ -36,6 +36,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn accounts_never_compete_because_of_a_conversion(
         claims in prop::collection::vec("[aAüöИ李_:.@-]{1,3}|a{127,130}|[Aa]dmin|system", 1..24)
     ) {

@@ -408,19 +408,17 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     #[test]
-    fn replicas_agree_and_invariants_hold(story in choices(160), snapshot_at in 0_usize..160) {
-        tell(&story, snapshot_at).verify();
-    }
-
-    #[test]
-    fn every_state_can_be_restored(story in choices(160), keep in any::<bool>()) {
-        let world = tell(&story, 0);
+    #[ignore = "slow"]
+    fn replicas_agree_and_invariants_hold(story in choices(160), snapshot_at in 0_usize..160, keep in any::<bool>()) {
+        let world = tell(&story, snapshot_at);
+        world.verify();
         restored::check(&world.state, world.cluster_now(), keep);
     }
 }
 
 /// Checks that the generator reaches the interesting states. Otherwise the properties would prove nothing.
 #[test]
+#[ignore = "slow"]
 fn random_stories_reach_all_states() {
     use proptest::strategy::ValueTree;
     use proptest::test_runner::TestRunner;

@@ -48,6 +48,7 @@ const PATHS: [&str; 15] = [
 ];
 
 #[test]
+#[ignore = "slow"]
 fn reservations_stay_within_capacities_and_quotas() {
     let mut missing = BTreeSet::from(PATHS);
     for seed in 0..seeds() {

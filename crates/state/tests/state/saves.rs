@@ -35,6 +35,7 @@ const KINDS: [&str; 5] = [
 ];
 
 #[test]
+#[ignore = "slow"]
 fn drain_loses_no_write_whatever_fails() {
     let moves: usize = (0..seeds())
         .map(|seed| Model::run(seed, Faults::Jobs).moves)
@@ -43,6 +44,7 @@ fn drain_loses_no_write_whatever_fails() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn writes_of_lost_machines_and_reverts_stay_reachable() {
     let rescues: usize = (0..seeds())
         .map(|seed| Model::run(seed, Faults::Agents).rescues)

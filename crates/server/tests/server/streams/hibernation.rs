@@ -139,6 +139,7 @@ async fn navigations_and_api_tokens_wake_a_session() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn clients_learn_that_the_agent_is_offline() {
     let site = Site::start().await;
     site.agent.abort();

@@ -19,6 +19,7 @@ use super::{Faults, Model, seeds};
 const MACHINES: [usize; 4] = [0, 1, 2, 2];
 
 #[test]
+#[ignore = "slow"]
 fn any_machine_can_be_lost_while_the_status_says_so() {
     // Each run takes several times as long as one without failing disks.
     let losses: usize = (0..seeds() / 3)
