@@ -290,6 +290,8 @@ fn filter(dev: &Dev) -> CommandFilter {
 /// Returns the JSON of a command, in which absent fields differ from `null`.
 async fn command_json(dev: &Dev, node: usize, id: &CommandId) -> serde_json::Value {
     let url = format!("{}/api/v1/commands/{id}", dev.file.nodes[node].http);
-    let request = reqwest::Client::new().get(url).bearer_auth(&dev.file.admin_token);
+    let request = regent_harness::http_client()
+        .get(url)
+        .bearer_auth(&dev.file.admin_token);
     request.send().await.unwrap().json().await.unwrap()
 }

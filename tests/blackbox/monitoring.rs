@@ -430,7 +430,7 @@ impl Prometheus {
 
     /// Returns the series that match a query, or `None` if there is no valid response.
     async fn query(&self, query: &str) -> Option<Vec<Value>> {
-        let request = reqwest::Client::new()
+        let request = regent_harness::http_client()
             .get(format!("{}/query", self.url))
             .query(&[("query", query)]);
         let answer: Value = request.send().await.ok()?.json().await.ok()?;
@@ -439,7 +439,11 @@ impl Prometheus {
 
     /// Returns the scrape error of a target that is down, if any.
     async fn scrape_error(&self) -> Option<String> {
-        let answer = reqwest::get(format!("{}/targets", self.url)).await.ok()?;
+        let answer = regent_harness::http_client()
+            .get(format!("{}/targets", self.url))
+            .send()
+            .await
+            .ok()?;
         let answer: Value = answer.json().await.ok()?;
         let targets = answer["data"]["activeTargets"].as_array()?;
         let down = targets.iter().find(|target| target["health"] == "down")?;
@@ -448,7 +452,11 @@ impl Prometheus {
 
     /// Returns whether an alert with this name is firing.
     async fn fires(&self, name: &str) -> Option<bool> {
-        let answer = reqwest::get(format!("{}/alerts", self.url)).await.ok()?;
+        let answer = regent_harness::http_client()
+            .get(format!("{}/alerts", self.url))
+            .send()
+            .await
+            .ok()?;
         let answer: Value = answer.json().await.ok()?;
         let alerts = answer["data"]["alerts"].as_array()?;
         Some(

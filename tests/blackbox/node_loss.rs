@@ -121,7 +121,9 @@ async fn start_without_quorum(dev: &mut Dev) -> UnixDatagram {
     dev.file.nodes[0].command = command;
     dev.restart_node(0);
     eventually("a node that answers", || async {
-        reqwest::get(format!("{}/livez", dev.file.nodes[0].http))
+        regent_harness::http_client()
+            .get(format!("{}/livez", dev.file.nodes[0].http))
+            .send()
             .await
             .ok()
     })
@@ -210,7 +212,7 @@ impl Writer {
                 .map(|n| dev.file.nodes[(node + n) % 3].http.clone())
                 .collect(),
             token: dev.file.admin_token.clone(),
-            client: reqwest::Client::new(),
+            client: regent_harness::http_client(),
         };
         let name = format!("{what}-{node}");
         let task = write(

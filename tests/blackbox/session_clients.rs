@@ -35,7 +35,7 @@ impl Browser {
         let link = from.post(&path, json!({})).await.ok(200);
         let link = link["url"].as_str().unwrap().strip_prefix("http://").unwrap();
         let (host, path) = link.split_once('/').unwrap();
-        let http = reqwest::Client::builder()
+        let http = regent_harness::http_builder()
             .redirect(redirect::Policy::none())
             .read_timeout(WAIT_TIMEOUT);
         let mut browser = Self {

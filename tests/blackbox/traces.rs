@@ -119,7 +119,7 @@ fn hex(bytes: &[u8]) -> String {
 
 /// Creates a session within the caller's trace and waits until it runs. Returns its name and the command that started it.
 async fn run_session(dev: &Dev) -> (SessionName, CommandId) {
-    let answer = reqwest::Client::new()
+    let answer = regent_harness::http_client()
         .post(format!("{}/api/v1/sessions", dev.file.nodes[0].http))
         .bearer_auth(&dev.file.admin_token)
         .header("traceparent", format!("00-{}-{}-01", CALLER.0, CALLER.1))

@@ -33,7 +33,7 @@ async fn hung_disk_is_reported_and_its_node_hands_over() {
         .await;
     }
     let get = async |path: &str| {
-        let request = reqwest::Client::new().get(format!("{}{path}", node.http));
+        let request = regent_harness::http_client().get(format!("{}{path}", node.http));
         let response = request.bearer_auth(&dev.file.admin_token).send().await.unwrap();
         (response.status().as_u16(), response.text().await.unwrap())
     };

@@ -46,7 +46,7 @@ impl Ledger {
         Self {
             nodes: dev.file.nodes.iter().map(|node| node.http.clone()).collect(),
             token: dev.file.admin_token.clone(),
-            client: reqwest::Client::new(),
+            client: regent_harness::http_client(),
             acknowledged: Arc::default(),
             written: Arc::default(),
         }

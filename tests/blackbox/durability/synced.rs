@@ -79,7 +79,7 @@ async fn traced_writes(dev: &Dev, session: &str, slow: &Slow) -> Vec<Trace> {
             Tracer::attach(dev.file.nodes[node].pid, &file, &flags).expect("strace attached before")
         })
         .collect();
-    let client = reqwest::Client::new();
+    let client = regent_harness::http_client();
     for number in 0..WRITES {
         let url = format!(
             "{}/api/v1/sessions/{session}",

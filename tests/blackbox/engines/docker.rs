@@ -103,7 +103,11 @@ async fn dev_runs_the_demo_in_docker_and_removes_it() {
         let running = session_state(&client, &session.name, SessionState::Running).await;
         let check_page = async |running: &Session| {
             let address = running.metadata.get("address").expect("the demo has an address");
-            let page = reqwest::get(address.as_str().unwrap()).await.unwrap();
+            let page = regent_harness::http_client()
+                .get(address.as_str().unwrap())
+                .send()
+                .await
+                .unwrap();
             let page = page.text().await.unwrap();
             assert!(page.contains(session.name.as_str()), "{page}");
         };

@@ -212,7 +212,7 @@ pub(crate) async fn session_opens_through_every_node(target: &impl Target) {
         .await
         .unwrap();
     let session = session_state(&cluster.client, &created.name, SessionState::Running).await;
-    let browser = reqwest::Client::new();
+    let browser = regent_harness::http_client();
     for node in &cluster.dev.file.nodes {
         let request = browser
             .get(&node.http)
@@ -237,7 +237,7 @@ pub(crate) async fn image_that_changes_its_user_serves_https(target: &impl Targe
     let created = cluster.create_sessions("root", 1).await;
     let session = session_state(&cluster.client, &created[0].name, SessionState::Running).await;
     let page = eventually("the page", || async {
-        let request = reqwest::Client::new()
+        let request = regent_harness::http_client()
             .get(format!("{}/page", cluster.dev.file.nodes[0].http))
             .header("host", format!("{}.localhost", session.name))
             .bearer_auth(&cluster.dev.file.admin_token);

@@ -53,7 +53,7 @@ pub(crate) enum CallResult {
 impl Run {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Arc<Self> {
         let client = || {
-            reqwest::Client::builder()
+            regent_harness::http_builder()
                 .timeout(CALL_TIMEOUT)
                 .pool_max_idle_per_host(8)
                 .build()

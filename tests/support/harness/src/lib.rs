@@ -66,6 +66,20 @@ pub fn regent_command() -> Command {
     command
 }
 
+/// Returns a client for plain HTTP, with the settings of [`http_builder`].
+pub fn http_client() -> reqwest::Client {
+    http_builder().build().unwrap()
+}
+
+/// Returns a builder of HTTP clients that ignore the developer's proxy. They trust no CA, because a debug build is slow to
+/// read those of the system.
+pub fn http_builder() -> reqwest::ClientBuilder {
+    let tls = regent_tls::Trust::none().unwrap();
+    reqwest::Client::builder()
+        .no_proxy()
+        .tls_backend_preconfigured(regent_tls::ClientConfig::clone(&tls))
+}
+
 /// Extracts a `.tar.gz` file into a folder.
 pub fn unpack(archive: &Path, folder: &Path) {
     let content = flate2::read::GzDecoder::new(std::fs::File::open(archive).unwrap());

@@ -245,7 +245,7 @@ impl Cluster {
 
     /// Returns the value of a metric without labels.
     pub async fn metric(&self, node: usize, name: &str) -> Option<String> {
-        let http = reqwest::Client::builder()
+        let http = crate::http_builder()
             .tls_backend_preconfigured(regent_client::ClientConfig::clone(
                 &self.trust().client_config().unwrap(),
             ))

@@ -104,7 +104,7 @@ impl Api {
     /// Returns the API of the node at a URL such as `http://127.0.0.1:8000`.
     pub fn new(origin: &str, token: &str) -> Self {
         Self {
-            http: reqwest::Client::builder().timeout(WAIT_TIMEOUT).build().unwrap(),
+            http: crate::http_builder().timeout(WAIT_TIMEOUT).build().unwrap(),
             base: origin.to_owned(),
             token: token.to_owned(),
         }

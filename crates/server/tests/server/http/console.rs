@@ -18,7 +18,7 @@ async fn start() -> Node {
 }
 
 async fn send(node: &Node, method: Method, path: &str, headers: &[(HeaderName, &str)]) -> Response {
-    let client = reqwest::Client::builder()
+    let client = regent_harness::http_builder()
         .redirect(reqwest::redirect::Policy::none())
         .build()
         .unwrap();
