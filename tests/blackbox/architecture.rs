@@ -14,10 +14,13 @@ fn only_the_domain_has_import_cycles() {
     for folder in std::fs::read_dir(root().join("crates")).unwrap() {
         let folder = folder.unwrap();
         let imports = imports(&folder.path().join("src"));
-        for module in imports.keys() {
-            let reached = reachable(&imports, module).into_iter();
-            let cycle = reached.filter(|other| reachable(&imports, other).contains(module));
-            let cycle = cycle.map(String::as_str).collect::<Vec<_>>().join(" ");
+        let reached: BTreeMap<_, _> = imports
+            .keys()
+            .map(|module| (module, reachable(&imports, module)))
+            .collect();
+        for (module, others) in &reached {
+            let cycle = others.iter().filter(|other| reached[*other].contains(module));
+            let cycle = cycle.map(|other| other.as_str()).collect::<Vec<_>>().join(" ");
             cycles.extend((!cycle.is_empty()).then(|| format!("{}: {cycle}", folder.file_name().display())));
         }
     }
