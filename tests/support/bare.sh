@@ -6,6 +6,11 @@
 # CI uses it, so that a test which needs more fails unless it is ignored. Needs user and mount namespaces, and Debian.
 set -euo pipefail
 
+# The usual limit of open files, and a company's proxy, which cannot reach this machine.
+ulimit -Sn 1024
+export {http,https}_proxy=http://127.0.0.1:1 {HTTP,HTTPS}_PROXY=http://127.0.0.1:1
+unset no_proxy NO_PROXY
+
 work=$(mktemp -d)
 trap 'rm -r "$work"' EXIT
 mkdir "$work/bin"

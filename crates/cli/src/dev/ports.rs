@@ -69,10 +69,9 @@ mod tests {
     /// HTTP and peer ports are chosen separately. Sometimes both contained the same port.
     #[test]
     fn reserved_port_is_not_chosen_again() {
-        let chosen: Vec<_> = (0..40)
-            .map(|_| ReservedPorts::choose(100, &[]).unwrap())
-            .collect();
+        // Enough for about ten repeats by chance, and within the usual limit of 1,024 open files.
+        let chosen: Vec<_> = (0..7).map(|_| ReservedPorts::choose(100, &[]).unwrap()).collect();
         let all: BTreeSet<u16> = chosen.iter().flat_map(ReservedPorts::numbers).collect();
-        assert_eq!(all.len(), 4_000);
+        assert_eq!(all.len(), 700);
     }
 }
