@@ -115,12 +115,17 @@ def draw(groups):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--etcd", type=Path, nargs="+", required=True, metavar="FILE", help="Results of bench-etcd and bench-cloud")
+    parser.add_argument(
+        "--etcd", type=Path, nargs="+", required=True, metavar="FILE", help="Results of bench-etcd and bench-cloud"
+    )
     parser.add_argument("--nomad", type=Path, required=True, metavar="FILE", help="Results of `just bench-nomad`")
     args = parser.parse_args()
     *etcd, nomad = (json.loads(file.read_text()) for file in [*args.etcd, args.nomad])
     rows = list(etcd_rows(etcd))
-    groups = {f"etcd {dict(etcd[0]['versions'])['etcd']}": rows, f"Nomad {nomad['versions']['Nomad']}": list(nomad_rows(nomad))}
+    groups = {
+        f"etcd {dict(etcd[0]['versions'])['etcd']}": rows,
+        f"Nomad {nomad['versions']['Nomad']}": list(nomad_rows(nomad)),
+    }
     print(*draw(groups), sep="\n")
 
 

@@ -33,7 +33,9 @@ BIG_WRITES, MAX_PAGES, DIRECT_IO = 1 << 5, 1 << 22, 1
 IN_HEADER, OUT_HEADER = struct.Struct("=4xIQ24x"), struct.Struct("=IiQ")
 READ_OR_WRITE_IN = struct.Struct("=8xQI20x")
 FIXED_REPLIES = {
-    INIT: struct.pack("=II4xI4xI4xH34x", 7, 28, BIG_WRITES | MAX_PAGES, MAX_WRITE_BYTES, MAX_WRITE_BYTES // mmap.PAGESIZE),
+    INIT: struct.pack(
+        "=II4xI4xI4xH34x", 7, 28, BIG_WRITES | MAX_PAGES, MAX_WRITE_BYTES, MAX_WRITE_BYTES // mmap.PAGESIZE
+    ),
     GETATTR: struct.pack("=16xQQ44xII20x", 1, DISK_BYTES, stat.S_IFREG | 0o600, 1),
     OPEN: struct.pack("=8xI4x", DIRECT_IO),
 }
@@ -83,7 +85,18 @@ def mount_disk(cleanup, folder, limit):
     with open("/dev/fuse", "r+b", buffering=0) as fuse, open(folder.with_suffix(".writes"), "w+b") as counter:
         counter.truncate(8)
         options = f"fd={fuse.fileno()},rootmode={stat.S_IFREG:o},user_id=0,group_id=0"
-        run("mount", "--internal-only", "--no-canonicalize", "-t", "fuse", "-o", options, "disk", image, pass_fds=[fuse.fileno()])
+        run(
+            "mount",
+            "--internal-only",
+            "--no-canonicalize",
+            "-t",
+            "fuse",
+            "-o",
+            options,
+            "disk",
+            image,
+            pass_fds=[fuse.fileno()],
+        )
         cleanup.callback(run, "umount", "--lazy", image)
         arguments = (fuse.fileno(), limit, mmap.mmap(counter.fileno(), 0))
         multiprocessing.get_context("fork").Process(target=serve, args=arguments).start()
@@ -109,10 +122,25 @@ def measure(limit, out, arguments):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False
+    )
     add = parser.add_argument
-    add("--limits", type=int, nargs="+", default=[500, 3000], metavar="N", help="Writes per second of a disk [default: 500 3000]")
-    add("--out", type=Path, default=TARGET / "report", metavar="DIR", help="Folder for results [default: benches/load/target/report]")
+    add(
+        "--limits",
+        type=int,
+        nargs="+",
+        default=[500, 3000],
+        metavar="N",
+        help="Writes per second of a disk [default: 500 3000]",
+    )
+    add(
+        "--out",
+        type=Path,
+        default=TARGET / "report",
+        metavar="DIR",
+        help="Folder for results [default: benches/load/target/report]",
+    )
     args, arguments = parser.parse_known_args()
     if min(args.limits) < 1:
         parser.error("--limits must be at least 1")

@@ -66,7 +66,11 @@ class DevCluster:
         return b'"status":"online"' in self.request("GET", f"/api/v1/agents/{agent}").read()
 
     def create(self, name, group, template, **settings):
-        self.api("POST", "sessions", {"name": name, "template": template, "placement": {"labels": {"group": group}}} | settings)
+        self.api(
+            "POST",
+            "sessions",
+            {"name": name, "template": template, "placement": {"labels": {"group": group}}} | settings,
+        )
 
     def running_on(self, agent):
         return self.api("GET", f"sessions?agent={agent}&state=running&limit=1")["total"]

@@ -305,8 +305,14 @@ def main():
     add("--trials", type=int, default=3, metavar="N", help="Trials per figure [default: 3]")
     add("--idle", type=float, default=5, metavar="SECONDS", help="Idle time before the fault [default: 5]")
     add("--election-timeout", metavar="DURATION", help="Passed to `regent server` [default: not passed]")
-    add("--settings", type=setting, nargs="+", default=SETTINGS, metavar="SYNC:RTT",
-        help=f"Sync delays and round trips in ms [default: {' '.join(f'{s}:{r}' for s, r in SETTINGS)}]")
+    add(
+        "--settings",
+        type=setting,
+        nargs="+",
+        default=SETTINGS,
+        metavar="SYNC:RTT",
+        help=f"Sync delays and round trips in ms [default: {' '.join(f'{s}:{r}' for s, r in SETTINGS)}]",
+    )
     args = parser.parse_args()
     if args.trials < 1:
         parser.error("--trials must be at least 1")

@@ -42,7 +42,11 @@ def main():
         for n in range(USERS):
             cluster.api("POST", "users", {"username": f"user-{n}", "password": "a long password"})
         with ThreadPoolExecutor(32) as pool:
-            list(pool.map(lambda n: queue(cluster, f"waits-{n}", f"user-{n % USERS}", region=f"nowhere-{n}"), range(QUEUED)))
+            list(
+                pool.map(
+                    lambda n: queue(cluster, f"waits-{n}", f"user-{n % USERS}", region=f"nowhere-{n}"), range(QUEUED)
+                )
+            )
         times = [time_to_start(cluster, cluster.file["agents"][0]["id"], f"last-{n}") for n in range(TRIALS)]
         print("seconds from room to running:", ", ".join(f"{seconds:.2f}" for seconds in times))
 

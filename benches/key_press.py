@@ -55,7 +55,13 @@ class Tab:
     """A headless Chromium, controlled through the DevTools protocol on its descriptors 3 and 4."""
 
     def __init__(self, stack, profile):
-        flags = ["--headless", "--disable-gpu", "--remote-debugging-pipe", "--window-size=1280,800", f"--user-data-dir={profile}"]
+        flags = [
+            "--headless",
+            "--disable-gpu",
+            "--remote-debugging-pipe",
+            "--window-size=1280,800",
+            f"--user-data-dir={profile}",
+        ]
         if os.geteuid() == 0:
             flags.append("--no-sandbox")
         command = ["sh", "-c", 'exec chromium "$@" 3<&0 4>&1 > /dev/null 2>&1', "sh", *flags, "about:blank"]
@@ -65,7 +71,9 @@ class Tab:
         self.session = self.call("Target.attachToTarget", flatten=True, **target)
 
     def call(self, method, **params):
-        self.process.stdin.write(json.dumps({"id": 1, "method": method, "params": params} | self.session).encode() + b"\0")
+        self.process.stdin.write(
+            json.dumps({"id": 1, "method": method, "params": params} | self.session).encode() + b"\0"
+        )
         self.process.stdin.flush()
         message = {}
         while "id" not in message:
@@ -99,7 +107,9 @@ def main(regent, presses=PRESSES):
         env = os.environ | {"REGENT_URL": cluster.file["nodes"][0]["http"], "REGENT_TOKEN": cluster.file["admin_token"]}
 
         def cli(words, stdin=""):
-            return subprocess.check_output([regent, *words.split()], input=stdin, text=True, env=env, cwd=TEMPLATE.parent).strip()
+            return subprocess.check_output(
+                [regent, *words.split()], input=stdin, text=True, env=env, cwd=TEMPLATE.parent
+            ).strip()
 
         (folder / "page.html").write_text(PAGE)
         cli("template apply -f -", TEMPLATE.read_text().replace("--restore-last-session", f"{folder}/page.html"))

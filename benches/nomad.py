@@ -32,7 +32,11 @@ PROGRAM = ["/bin/busybox", "nc", "127.0.0.1", str(PORT), "-e", "/bin/busybox", "
 CLIENTS = 8
 SETTLE_TIME = 5  # Seconds without load before memory is read.
 # The shell is the init process of the namespace. All other processes end with it.
-NAMESPACES = [*"unshare --net --pid --mount-proc --kill-child bash -ec".split(), 'ip link set lo up; "$@"; exit', "init"]
+NAMESPACES = [
+    *"unshare --net --pid --mount-proc --kill-child bash -ec".split(),
+    'ip link set lo up; "$@"; exit',
+    "init",
+]
 
 
 class Regent:
@@ -71,7 +75,10 @@ class Nomad:
     def __init__(self, program, folder, _cleanup):
         self.program, self.folder, self.agents = program, folder, 0
         server = {"enabled": True, "bootstrap_expect": 3, "min_heartbeat_ttl": "500ms", "heartbeat_grace": "8s"}
-        server["server_join"] = {"retry_join": [f"127.0.0.1:{4600 + 10 * n + 2}" for n in range(3)], "retry_interval": "1s"}
+        server["server_join"] = {
+            "retry_join": [f"127.0.0.1:{4600 + 10 * n + 2}" for n in range(3)],
+            "retry_interval": "1s",
+        }
         self.servers = [self.run(f"server-{n}", server=server).pid for n in range(3)]
         until(self.has_three_voters, 0.2)
 
@@ -108,7 +115,10 @@ class Nomad:
     def start_agent(self, name):
         client = {"enabled": True, "servers": ["127.0.0.1:4601"], "network_interface": "lo"}
         client |= {"cpu_total_compute": 64_000, "memory_total_mb": 64_000, "gc_max_allocs": 10_000}
-        client["options"] = {"driver.allowlist": "raw_exec", "fingerprint.denylist": "env_aws,env_gce,env_azure,env_digitalocean"}
+        client["options"] = {
+            "driver.allowlist": "raw_exec",
+            "fingerprint.denylist": "env_aws,env_gce,env_azure,env_digitalocean",
+        }
         agent = self.run(name, client=client, plugin=[{"raw_exec": {"config": {"enabled": True}}}])
         until(lambda: self.is_online(name), 0.05)
         return agent
@@ -133,7 +143,9 @@ class Nomad:
         self.api("DELETE", f"job/{name}")
 
     def has_ended(self, name):
-        return all(run["ClientStatus"] not in ("pending", "running") for run in self.api("GET", f"job/{name}/allocations"))
+        return all(
+            run["ClientStatus"] not in ("pending", "running") for run in self.api("GET", f"job/{name}/allocations")
+        )
 
 
 def start_each(system, prefix, count):
@@ -230,7 +242,11 @@ class Bench:
 
         time.sleep(SETTLE_TIME)
         yield "start", "one start, ms", median(self.start(f"one-{n}") for n in range(args.trials))
-        yield "restart", "program killed, no restart delay, ms", median(self.restart(f"kill-{n}") for n in range(args.trials))
+        yield (
+            "restart",
+            "program killed, no restart delay, ms",
+            median(self.restart(f"kill-{n}") for n in range(args.trials)),
+        )
         yield "delay", "program killed, default delay, ms", self.restart("delayed", default_delay=True)
         yield "lost", "machine lost, equal timeouts, ms", median(self.lose_machines(args.losses))
 
@@ -261,7 +277,9 @@ def compare(args):
             rows.setdefault(key, {"title": title})[name] = value
     args.out.parent.mkdir(parents=True, exist_ok=True)
     args.out.write_text(json.dumps({"versions": versions, "sessions": args.sessions, "rows": rows}, indent=2))
-    print(f"| | Nomad {versions['Nomad']} | Regent {versions['Regent']} | Nomad / Regent |\n| --- | ---: | ---: | ---: |")
+    print(
+        f"| | Nomad {versions['Nomad']} | Regent {versions['Regent']} | Nomad / Regent |\n| --- | ---: | ---: | ---: |"
+    )
     for row in rows.values():
         print(f"| {row['title']} | {row['Nomad']:,.1f} | {row['Regent']:,.1f} | {row['Nomad'] / row['Regent']:.2f} |")
 

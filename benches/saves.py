@@ -54,7 +54,9 @@ while True:
 # Reports its folder, and changes nothing.
 QUIET = PROGRAM.partition("while True")[0] + "connection.send(os.getcwdb()); time.sleep(1e6)"
 # Commits transfers all the time. Answers each byte with the longest time between two commits since the last one.
-DATABASE = PROGRAM.partition("while True")[0] + """
+DATABASE = (
+    PROGRAM.partition("while True")[0]
+    + """
 import random, select, sqlite3
 db = sqlite3.connect('bank.db', isolation_level=None)
 db.executescript('pragma journal_mode = wal; pragma synchronous = off; create table a (n, pad)')
@@ -69,6 +71,7 @@ while True:
         connection.send(str(longest).encode())
         longest = 0
 """
+)
 
 
 def command(files, size, program=PROGRAM):
@@ -108,7 +111,9 @@ def drain(system, listener, gigabytes):
     old.recv(1)
     ended = time.monotonic()
     accept(listener, True)
-    print(f"{type(system).__name__}, {gigabytes} GB: pause {time.monotonic() - ended:.1f} s, after {ended - began:.1f} s of running")
+    print(
+        f"{type(system).__name__}, {gigabytes} GB: pause {time.monotonic() - ended:.1f} s, after {ended - began:.1f} s of running"
+    )
 
 
 def load(system, listener, _):
@@ -141,7 +146,9 @@ def load(system, listener, _):
         loop.wait()
     apply(cluster, command=program)
     until(lambda: any((cluster.folder / "home-store").glob("*/config")), 0.05)
-    print("first saves:", write_while(lambda: not all(home["savedAt"] for home in cluster.api("GET", "homes")["homes"])))
+    print(
+        "first saves:", write_while(lambda: not all(home["savedAt"] for home in cluster.api("GET", "homes")["homes"]))
+    )
     print("elections:", cluster.api("GET", "cluster")["term"] - term)
 
 
@@ -151,7 +158,9 @@ def idle(system, _listener, _):
     def sample():
         """Includes the helpers, which count for the agent when they have ended."""
         agent = Path(f"/proc/{system.agent.pid}/stat").read_text().split()[13:17]
-        return int(cluster.request("GET", "/api/v1/cluster").headers["x-regent-index"]), sum(map(int, agent)) / os.sysconf("SC_CLK_TCK")
+        return int(cluster.request("GET", "/api/v1/cluster").headers["x-regent-index"]), sum(
+            map(int, agent)
+        ) / os.sysconf("SC_CLK_TCK")
 
     apply(cluster, command=["sleep", "infinity"])
     for n in range(100):
@@ -199,7 +208,9 @@ def crowd(system, listener, _):
         times.append(save(cluster, "small"))
         time.sleep(2)
         home = cluster.api("GET", "homes/large?user=other")
-    print(f"a million files: {time.monotonic() - began:.0f} s; {len(times)} other saves meanwhile, the slowest {max(times):.1f} s")
+    print(
+        f"a million files: {time.monotonic() - began:.0f} s; {len(times)} other saves meanwhile, the slowest {max(times):.1f} s"
+    )
 
 
 def fill_home(cluster, listener, files, size):
@@ -281,20 +292,29 @@ def main():
     add("case", choices=cases)
     add("--regent", required=True, type=os.path.abspath, metavar="PATH", help="Regent binary")
     add("--nomad", type=os.path.abspath, metavar="PATH", help="Nomad binary [default: no comparison]")
-    add("--gigabytes", type=int, nargs="+", default=[1, 5], metavar="N", help="Sizes of the drained home [default: 1 5]")
+    add(
+        "--gigabytes", type=int, nargs="+", default=[1, 5], metavar="N", help="Sizes of the drained home [default: 1 5]"
+    )
     add("--measure", type=json.loads, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.measure:
         is_nomad, size, folder = args.measure
         socket.setdefaulttimeout(TIMEOUT)
         with contextlib.ExitStack() as cleanup, socket.create_server(("127.0.0.1", PORT)) as listener:
-            system = Nomad(args.nomad, Path(folder), cleanup) if is_nomad else Regent(args.regent, Path(folder), cleanup)
+            system = (
+                Nomad(args.nomad, Path(folder), cleanup) if is_nomad else Regent(args.regent, Path(folder), cleanup)
+            )
             system.agent = system.start_agent("first")
             return cases[args.case](system, listener, size)
     for size in args.gigabytes if args.case == "drain" else [0]:
         for is_nomad in [True, False] if args.nomad and size else [False]:
-            with tempfile.TemporaryDirectory(prefix="regent-bench-", dir="/var/tmp") as folder:  # /tmp can be in memory.
-                subprocess.run([*NAMESPACES, sys.executable, *sys.argv, "--measure", json.dumps([is_nomad, size, folder])], check=True)
+            with tempfile.TemporaryDirectory(
+                prefix="regent-bench-", dir="/var/tmp"
+            ) as folder:  # /tmp can be in memory.
+                subprocess.run(
+                    [*NAMESPACES, sys.executable, *sys.argv, "--measure", json.dumps([is_nomad, size, folder])],
+                    check=True,
+                )
 
 
 if __name__ == "__main__":

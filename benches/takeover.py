@@ -95,7 +95,9 @@ async def serve_proxy(server, is_slow):
 
     async def connect(from_agent, to_agent):
         from_server, to_server = await asyncio.open_connection(server.hostname, server.port)
-        await asyncio.gather(copy(from_agent, to_server, True), copy(from_server, to_agent, False), return_exceptions=True)
+        await asyncio.gather(
+            copy(from_agent, to_server, True), copy(from_server, to_agent, False), return_exceptions=True
+        )
 
     await (await asyncio.start_server(connect, server.hostname, PROXY_PORT)).serve_forever()
 
@@ -125,7 +127,12 @@ def longest_gap(fault):
 
     def repeat():
         while not done.is_set():
-            if subprocess.run(["regent", "session", "exec", "first", "--", "true"], stderr=subprocess.DEVNULL).returncode == 0:
+            if (
+                subprocess.run(
+                    ["regent", "session", "exec", "first", "--", "true"], stderr=subprocess.DEVNULL
+                ).returncode
+                == 0
+            ):
                 successes.append(time.monotonic())
 
     client = threading.Thread(target=repeat, daemon=True)
@@ -151,7 +158,16 @@ def measure():
         "extraArgs": ["--kubernetes-home-size=1Gi", "--cpu=64", "--memory=256Gi", f"--max-sessions={SESSIONS}"],
         "env": [{"name": name, "value": value} for name, value in variables.items()],
     }
-    run("helm", "upgrade", "demo", ROOT / "deploy/helm/regent", "--reuse-values", "--wait", "--set-json", f"agent={json.dumps(agent)}")
+    run(
+        "helm",
+        "upgrade",
+        "demo",
+        ROOT / "deploy/helm/regent",
+        "--reuse-values",
+        "--wait",
+        "--set-json",
+        f"agent={json.dumps(agent)}",
+    )
     try:
         create_sessions()
     finally:
@@ -163,7 +179,11 @@ def measure():
 
     before = containers()
     is_slow.set()
-    for name, fault in [("no fault", lambda: None), ("rollout restart", restart_replicas), ("killed leader", kill_leader)]:
+    for name, fault in [
+        ("no fault", lambda: None),
+        ("rollout restart", restart_replicas),
+        ("killed leader", kill_leader),
+    ]:
         print(f"{name}: longest gap {longest_gap(fault):.1f} s", flush=True)
     assert containers() == before, "a session has restarted"
     print(run("ctr", "--namespace", "k8s.io", "tasks", "metrics", container_of(leader())))

@@ -77,7 +77,9 @@ def main(old, new, rounds=ROUNDS):
             times = [[wake(cluster, "a") for cluster in clusters] for _ in range(WARM_UP + int(rounds))]
         before, after = map(statistics.median, zip(*times[WARM_UP:]))
         counts = ", then ".join(str(statistics.median(build)) for build in zip(*entries))
-        print(f"{mode}, {home} home: {before:.1f} ms, then {after:.1f} ms; ratio {after / before:.2f}; entries per start: {counts}")
+        print(
+            f"{mode}, {home} home: {before:.1f} ms, then {after:.1f} ms; ratio {after / before:.2f}; entries per start: {counts}"
+        )
 
 
 if __name__ == "__main__":

@@ -70,7 +70,9 @@ def main(target: str, compiler: str, out: str) -> None:
         for text in one.texts:
             # Hundreds of components have the same text of the Apache licence.
             key = " ".join(text.split())
-            licences += f"\n[A text that is printed above, under {first_use[key]}]\n" if key in first_use else f"\n{text}\n"
+            licences += (
+                f"\n[A text that is printed above, under {first_use[key]}]\n" if key in first_use else f"\n{text}\n"
+            )
             first_use.setdefault(key, title)
     Path(out, "THIRD-PARTY-LICENSES.txt").write_text(licences, encoding="utf-8")
 
@@ -94,7 +96,9 @@ def system_libraries(compiler: str) -> Iterator[Component]:
         path = Path(run(compiler, f"-print-file-name={file}")).resolve()
         package = run("dpkg-query", "--search", str(path)).split(": ")[0]
         fields = "${Package}|${Version}|${source:Package}|${source:Version}|${Built-Using}"
-        package, version, source, source_version, built_using = run("dpkg-query", "-W", "-f", fields, package).split("|")
+        package, version, source, source_version, built_using = run("dpkg-query", "-W", "-f", fields, package).split(
+            "|"
+        )
         # The packages of cross compilers are built from the source of other packages.
         sources = ", ".join(filter(None, [f"{source} (= {source_version})", built_using]))
         texts = [read(Path("/usr/share/doc", package, "copyright")), read(Path("/usr/share/common-licenses", text))]
@@ -113,7 +117,9 @@ def rust_library() -> Component:
 def crates(target: str, package: str, features: str) -> Iterator[Component]:
     options = ["--locked", "--features", features]
     # `cargo metadata` alone also lists what only tests and build scripts use.
-    tree = run("cargo", "tree", *options, "--package", package, "--target", target, "--edges", "normal", "--prefix", "none")
+    tree = run(
+        "cargo", "tree", *options, "--package", package, "--target", target, "--edges", "normal", "--prefix", "none"
+    )
     used = {tuple(line.split()[:2]) for line in tree.splitlines()}
     metadata = run("cargo", "metadata", *options, "--filter-platform", target, "--format-version", "1")
     for crate in json.loads(metadata)["packages"]:
@@ -132,7 +138,9 @@ def crates(target: str, package: str, features: str) -> Iterator[Component]:
             # Such crates have versions like 2.1.2+zstd.1.5.7.
             bundled = version.partition("+")[2].removeprefix(f"{library}.")
             purl = f"pkg:generic/{library}@{bundled}".rstrip("@")
-            yield Component(library, bundled, licence, purl, source, [f"[Part of the crate {name}, which has the text]"])
+            yield Component(
+                library, bundled, licence, purl, source, [f"[Part of the crate {name}, which has the text]"]
+            )
 
 
 def npm_packages() -> Iterator[Component]:
@@ -140,7 +148,17 @@ def npm_packages() -> Iterator[Component]:
     with tempfile.TemporaryDirectory() as work:
         for file in ["package.json", "package-lock.json"]:
             shutil.copy(ROOT / "console" / file, work)
-        run("npm", "ci", "--omit=dev", "--omit=optional", "--ignore-scripts", "--no-audit", "--no-fund", "--prefix", work)
+        run(
+            "npm",
+            "ci",
+            "--omit=dev",
+            "--omit=optional",
+            "--ignore-scripts",
+            "--no-audit",
+            "--no-fund",
+            "--prefix",
+            work,
+        )
         for path, package in json.loads(read(Path(work, "package-lock.json")))["packages"].items():
             if not path or package.get("dev") or package.get("optional"):
                 continue
@@ -165,7 +183,9 @@ def licence_texts(subject: str, licence: str, folder: Path, authors: list[str]) 
             standards = [standard for standard in standards if standard.exists()] or standards
         for standard in standards:
             if not standard.exists():
-                sys.exit(f"{subject} has no licence file, and {standard} is missing; ask its authors to include the text")
+                sys.exit(
+                    f"{subject} has no licence file, and {standard} is missing; ask its authors to include the text"
+                )
             texts.append(read(standard))
     return texts
 

@@ -7,12 +7,23 @@ import time
 
 from generated import AuthenticatedClient, models
 from generated.api.leases import acquire_lease, get_lease, release_lease, renew_lease
-from generated.api.sessions import create_session, delete_session, download_files, get_session, list_sessions, upload_files
+from generated.api.sessions import (
+    create_session,
+    delete_session,
+    download_files,
+    get_session,
+    list_sessions,
+    upload_files,
+)
 from generated.types import File
 
-client = AuthenticatedClient(os.environ["REGENT_URL"], token=os.environ["REGENT_TOKEN"], raise_on_unexpected_status=True)
+client = AuthenticatedClient(
+    os.environ["REGENT_URL"], token=os.environ["REGENT_TOKEN"], raise_on_unexpected_status=True
+)
 
-session = create_session.sync(client=client, body=models.CreateSession(template="sleep"), wait="1m", idempotency_key="python")
+session = create_session.sync(
+    client=client, body=models.CreateSession(template="sleep"), wait="1m", idempotency_key="python"
+)
 assert session.state is models.SessionState.RUNNING, session
 assert [found.id for found in list_sessions.sync(client=client, live=True).sessions] == [session.id]
 
@@ -33,7 +44,10 @@ while get_session.sync(session.name, client=client).state is not models.SessionS
 name = "jobs/python"
 grant = acquire_lease.sync(name, client=client, body=models.AcquireLease(holder="a", ttl_ms=60_000))
 held = models.LeaseTokenBody(token=grant.token)
-assert acquire_lease.sync(name, client=client, body=models.AcquireLease(holder="b", ttl_ms=60_000)).code is models.Code.LEASE_HELD
+assert (
+    acquire_lease.sync(name, client=client, body=models.AcquireLease(holder="b", ttl_ms=60_000)).code
+    is models.Code.LEASE_HELD
+)
 assert get_lease.sync(name, client=client).holder == "a"
 assert renew_lease.sync(name, client=client, body=held).token == grant.token
 assert release_lease.sync(name, client=client, body=held).token == grant.token
