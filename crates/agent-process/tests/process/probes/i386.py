@@ -1,5 +1,9 @@
 # Writes and runs 32-bit programs that make one system call each. An argument is "NUMBER,FIRST,SECOND". Prints each errno.
-import os, struct, subprocess, sys, tempfile
+import os
+import struct
+import subprocess
+import sys
+import tempfile
 
 for call in sys.argv[1:]:
     number, first, second = (int(word, 0) for word in call.split(","))
