@@ -66,7 +66,9 @@ function Frame() {
   const current = place.value.path[0] ?? visible[0]!.name;
   return (
     <div class="frame">
-      <a class="skip" href="#main">Skip to content</a>
+      <a class="skip" href="#main">
+        Skip to content
+      </a>
       <header class="side">
         <a class="brand" href={to([])}>
           <img src="/console/icon.svg" alt="" width="22" height="22" />
@@ -74,13 +76,17 @@ function Frame() {
         </a>
         <nav aria-label="Pages">
           {visible.map((page) => (
-            <a href={to([page.name])} aria-current={page.name === current ? 'page' : undefined}>{page.title}</a>
+            <a href={to([page.name])} aria-current={page.name === current ? 'page' : undefined}>
+              {page.title}
+            </a>
           ))}
         </nav>
         <Connection />
         <p class="who">
           <span title={user.value?.username}>{user.value?.displayName ?? user.value?.username}</span>
-          <button type="button" class="quiet" onClick={logOut}>Log out</button>
+          <button type="button" class="quiet" onClick={logOut}>
+            Log out
+          </button>
         </p>
       </header>
       <Main current={current} pages={visible} />
@@ -114,7 +120,9 @@ function Page({ current, pages }: { current: string; pages: readonly PageInfo[] 
     return (
       <>
         <Heading title="Page not found" />
-        <p>This page does not exist, or your role does not allow it. <a href={to([])}>Go to the first page</a></p>
+        <p>
+          This page does not exist, or your role does not allow it. <a href={to([])}>Go to the first page</a>
+        </p>
       </>
     );
   }
@@ -132,7 +140,9 @@ function Connection() {
       {lostNode.value && <span>{lostNode.value}. </span>}
       {unreachable.value ? 'No node answers, trying again' : cluster.value ? connected : 'Connecting'}
       {lostNode.value && (
-        <button type="button" class="quiet" aria-label="Close message" onClick={() => (lostNode.value = '')}>×</button>
+        <button type="button" class="quiet" aria-label="Close message" onClick={() => (lostNode.value = '')}>
+          ×
+        </button>
       )}
     </p>
   );

@@ -39,8 +39,13 @@ export function sizeOf({ cpu, memory, gpu }: Session['resources']): string {
 export function SizeField({ template, placeholder = '' }: { template: Template; placeholder?: string }) {
   const { sizes = [] } = template.manifest.spec;
   if (sizes.length === 0) return null;
-  const labels = sizes.map(({ name, description }) => `${name}: ${sizeOf(resourcesOf(template, name))}${description ? ` (${description})` : ''}`);
-  return <Field label="Size" name="size" options={sizes.map(({ name }) => name)} labels={labels} placeholder={placeholder} />;
+  const labels = sizes.map(
+    ({ name, description }) =>
+      `${name}: ${sizeOf(resourcesOf(template, name))}${description ? ` (${description})` : ''}`,
+  );
+  return (
+    <Field label="Size" name="size" options={sizes.map(({ name }) => name)} labels={labels} placeholder={placeholder} />
+  );
 }
 
 export function matchesTemplate(template: Template): boolean {

@@ -12,7 +12,11 @@ test('text in responses is made visible, also if it is escaped', () => {
 
 test('quantities of Kubernetes are parsed', () => {
   expect([quantity('500m'), quantity('2'), quantity('2Gi'), quantity('1M'), quantity(null)]).toEqual([
-    0.5, 2, 2 ** 31, 1e6, 0,
+    0.5,
+    2,
+    2 ** 31,
+    1e6,
+    0,
   ]);
 });
 

@@ -114,7 +114,12 @@ export function stale(path: string): string {
 }
 
 /** Reads a path again and again while the page is visible. Returns a function that ends this. */
-export function poll<T>(path: string, intervalMs: number, take: (body: T) => void, fail?: (error: Error) => void): () => void {
+export function poll<T>(
+  path: string,
+  intervalMs: number,
+  take: (body: T) => void,
+  fail?: (error: Error) => void,
+): () => void {
   const stop = new AbortController();
   void (async () => {
     while (!stop.signal.aborted) {
@@ -158,7 +163,10 @@ export async function parse<T>(response: Response): Promise<T> {
 export function parseJson<T>(text: string): T {
   // A reviver is slow, and most responses contain none of these characters.
   const isPlain = !/\\u00|\\[bfr]|[\u007f-\u009f\u061c\u200e\u200f\u202a-\u202e\u2066-\u2069]/.test(text);
-  return JSON.parse(text, isPlain ? undefined : (_, value) => (typeof value === 'string' ? visible(value) : value)) as T;
+  return JSON.parse(
+    text,
+    isPlain ? undefined : (_, value) => (typeof value === 'string' ? visible(value) : value),
+  ) as T;
 }
 
 export function revisionOf(response: Response): number {

@@ -7,7 +7,11 @@ export interface ServerEvent {
 }
 
 /** Yields the complete lines of each chunk. Fails if nothing arrives for `silenceMs`. Cuts lines after `maxLength`. */
-export async function* lines(body: ReadableStream<Uint8Array>, silenceMs?: number, maxLength = Infinity): AsyncGenerator<string[]> {
+export async function* lines(
+  body: ReadableStream<Uint8Array>,
+  silenceMs?: number,
+  maxLength = Infinity,
+): AsyncGenerator<string[]> {
   const cut = (line: string) => (line.length > maxLength ? `${line.slice(0, maxLength)}…` : line);
   const reader = body.getReader();
   const decoder = new TextDecoder();

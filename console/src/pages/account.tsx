@@ -21,7 +21,11 @@ export function Account() {
   return (
     <>
       <Heading title="Account" note={`${username}, ${role}${provider ? `, signed in with ${provider}` : ''}`}>
-        {!provider && <button type="button" onClick={() => setChanging(true)}>Change password</button>}
+        {!provider && (
+          <button type="button" onClick={() => setChanging(true)}>
+            Change password
+          </button>
+        )}
       </Heading>
       {groups.length > 0 && <p>Your groups: {groups.join(', ')}</p>}
       <Panel title="Your sessions reserve">
@@ -31,7 +35,10 @@ export function Account() {
             ['CPU', <Usage label="CPU" used={cpu} total={quantity(quota.cpu) || null} format={cores} />],
             ['Memory', <Usage label="Memory" used={memory} total={quantity(quota.memory) || null} format={bytes} />],
             ['GPUs', <Usage label="GPUs" used={gpu} total={quota.gpu ?? null} />],
-            ['Disk', disk && <Usage label="Disk" used={quantity(disk)} total={quantity(quota.disk) || null} format={bytes} />],
+            [
+              'Disk',
+              disk && <Usage label="Disk" used={quantity(disk)} total={quantity(quota.disk) || null} format={bytes} />,
+            ],
           ]}
         />
       </Panel>
@@ -51,7 +58,14 @@ function ChangePassword({ username, onClose }: { username: string; onClose: () =
     <FormDialog title="Change your password" action="Change password" submit={submit} onClose={onClose}>
       <p>This ends all logins of your account, also this one.</p>
       <Field label="Current password" name="currentPassword" type="password" autocomplete="current-password" />
-      <Field label="New password" name="password" type="password" required hint="8 characters or more" autocomplete="new-password" />
+      <Field
+        label="New password"
+        name="password"
+        type="password"
+        required
+        hint="8 characters or more"
+        autocomplete="new-password"
+      />
     </FormDialog>
   );
 }

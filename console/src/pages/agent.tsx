@@ -6,7 +6,7 @@ import { go, to } from '../router';
 import { agents, sessions } from '../state/live';
 import { usageOf } from '../state/usage';
 import { bytes, cores, plural, quantity } from '../text';
-import { Dialog, Field, FormDialog, ask, attempt } from '../ui/dialog';
+import { ask, attempt, Dialog, Field, FormDialog } from '../ui/dialog';
 import { Ago, Copy, Disk, Facts, Heading, Panel, State, Usage } from '../ui/show';
 import { CordonButton, versionOf } from './agents';
 import { SessionTable } from './sessions';
@@ -38,31 +38,60 @@ export function AgentPage({ name }: { name: string }) {
   };
   const remove = async () => {
     const live = usageOf(agent).sessions + usageOf(agent).stopped;
-    const lost = live ? `Its ${plural(live, 'session')} will be lost, or move if the policy is "replace".` : 'It has no sessions.';
+    const lost = live
+      ? `Its ${plural(live, 'session')} will be lost, or move if the policy is "replace".`
+      : 'It has no sessions.';
     if (!(await ask('Delete this agent?', `Agent ${name} and its tokens are deleted. ${lost}`, 'Delete agent'))) return;
     if (await attempt(() => send('DELETE', `/agents/${name}${live ? '?force=true' : ''}`))) go(to(['agents']));
   };
   return (
     <>
-      <Heading title={name} note={<><State value={agent.problem ? 'unhealthy' : agent.status} /> <State value={agent.scheduling} /></>}>
+      <Heading
+        title={name}
+        note={
+          <>
+            <State value={agent.problem ? 'unhealthy' : agent.status} /> <State value={agent.scheduling} />
+          </>
+        }
+      >
         <CordonButton agent={agent} />
-        <button type="button" onClick={() => setDraining(true)}>Drain</button>
-        {agent.status === 'offline' && <button type="button" onClick={declareLost}>Declare lost</button>}
-        <button type="button" onClick={createToken}>Create token</button>
-        <button type="button" onClick={remove}>Delete</button>
+        <button type="button" onClick={() => setDraining(true)}>
+          Drain
+        </button>
+        {agent.status === 'offline' && (
+          <button type="button" onClick={declareLost}>
+            Declare lost
+          </button>
+        )}
+        <button type="button" onClick={createToken}>
+          Create token
+        </button>
+        <button type="button" onClick={remove}>
+          Delete
+        </button>
       </Heading>
-      {agent.problem && <p class="attention">This agent gets no sessions until its machine is repaired: {agent.problem}</p>}
+      {agent.problem && (
+        <p class="attention">This agent gets no sessions until its machine is repaired: {agent.problem}</p>
+      )}
       {agent.scheduling === 'draining' && <DrainProgress drain={polled?.drain} />}
-      <Panel title="Agent"><Facts facts={factsOf(agent, polled)} /></Panel>
+      <Panel title="Agent">
+        <Facts facts={factsOf(agent, polled)} />
+      </Panel>
       <Panel title={plural(own.length, 'session')}>
         <SessionTable sessions={own} empty="This agent has no sessions." />
       </Panel>
       {draining && <Drain agent={agent} onClose={() => setDraining(false)} />}
       {secret && (
         <Dialog title={`Token of agent ${name}`} onClose={() => setSecret('')}>
-          <p>This token is shown only once. Store it in the file that <code>--token-file</code> names.</p>
+          <p>
+            This token is shown only once. Store it in the file that <code>--token-file</code> names.
+          </p>
           <Copy text={secret} label="Copy token" />
-          <footer><button type="button" class="primary" onClick={() => setSecret('')}>Done</button></footer>
+          <footer>
+            <button type="button" class="primary" onClick={() => setSecret('')}>
+              Done
+            </button>
+          </footer>
         </Dialog>
       )}
     </>
@@ -78,8 +107,14 @@ function factsOf(agent: Agent, polled: Agent | undefined): Parameters<typeof Fac
   );
   return [
     ['Sessions', <Usage label="Sessions" used={used.sessions} total={capacity.maxSessions ?? null} />],
-    ['CPU reserved', <Usage label="CPU reserved" used={used.cpu} total={quantity(capacity.cpu) || null} format={cores} />],
-    ['Memory reserved', <Usage label="Memory reserved" used={used.memory} total={quantity(capacity.memory) || null} format={bytes} />],
+    [
+      'CPU reserved',
+      <Usage label="CPU reserved" used={used.cpu} total={quantity(capacity.cpu) || null} format={cores} />,
+    ],
+    [
+      'Memory reserved',
+      <Usage label="Memory reserved" used={used.memory} total={quantity(capacity.memory) || null} format={bytes} />,
+    ],
     ['GPUs reserved', capacity.gpu && <Usage label="GPUs reserved" used={used.gpu} total={capacity.gpu} />],
     ['Disk', <Disk free={polled?.diskFree} total={polled?.diskTotal} />],
     ['Platform', agent.platform],
@@ -99,7 +134,9 @@ function DrainProgress({ drain }: { drain: Agent['drain'] }) {
     <div class="attention warning" role="status">
       {drain.complete ? 'The drain is complete.' : `The drain has ${plural(drain.homes, 'home')} left.`}
       {drain.unsavedHomes > 0 && ` Not saved, and only on this agent: ${plural(drain.unsavedHomes, 'home')}.`}
-      {drain.details.map((line) => <div>{line}</div>)}
+      {drain.details.map((line) => (
+        <div>{line}</div>
+      ))}
     </div>
   );
 }
@@ -110,11 +147,17 @@ function Drain({ agent, onClose }: { agent: Agent; onClose: () => void }) {
   return (
     <FormDialog title={`Drain ${agent.agentId}`} action="Drain agent" submit={submit} onClose={onClose}>
       <p>
-        The agent has {plural(usageOf(agent).sessions, 'session')} and accepts no new ones. Sessions with the policy "replace"
-        move to other agents, and the others follow at the deadline. Saved homes move with them. A session whose home cannot
-        follow ends instead, and keeps its files; a temporary home is deleted 24 hours later. Hibernated sessions are stopped, and stay asleep.
+        The agent has {plural(usageOf(agent).sessions, 'session')} and accepts no new ones. Sessions with the policy
+        "replace" move to other agents, and the others follow at the deadline. Saved homes move with them. A session
+        whose home cannot follow ends instead, and keeps its files; a temporary home is deleted 24 hours later.
+        Hibernated sessions are stopped, and stay asleep.
       </p>
-      <Field label="Move or end the remaining sessions after" name="deadline" placeholder="never" hint="Such as 30m or 2h" />
+      <Field
+        label="Move or end the remaining sessions after"
+        name="deadline"
+        placeholder="never"
+        hint="Such as 30m or 2h"
+      />
     </FormDialog>
   );
 }

@@ -7,10 +7,10 @@ import { cluster } from '../state/cluster';
 import { agents } from '../state/live';
 import { loadOf, usageOf } from '../state/usage';
 import { bytes, cores, plural, quantity } from '../text';
-import { Dialog, Field, Form, attempt } from '../ui/dialog';
-import { Choice, Search, matchesSearch } from '../ui/filters';
+import { attempt, Dialog, Field, Form } from '../ui/dialog';
+import { Choice, matchesSearch, Search } from '../ui/filters';
 import { Copy, Disk, Heading, State, Usage } from '../ui/show';
-import { Lines, Table, type Column } from '../ui/table';
+import { type Column, Lines, Table } from '../ui/table';
 
 /** Interval at which the disks are read. Events do not contain them. */
 const DISK_INTERVAL_MS = 5_000;
@@ -26,28 +26,51 @@ const COLUMNS: Column<Agent>[] = [
   },
   {
     title: 'Status',
-    show: ({ problem, status, scheduling }) => <Lines lines={[<State value={problem ? 'unhealthy' : status} />, scheduling]} />,
+    show: ({ problem, status, scheduling }) => (
+      <Lines lines={[<State value={problem ? 'unhealthy' : status} />, scheduling]} />
+    ),
     by: (agent) => `${agent.status} ${agent.scheduling}`,
   },
   {
     title: 'Sessions',
-    show: (agent) => <Usage label="Sessions" used={usageOf(agent).sessions} total={agent.capacity.maxSessions ?? null} />,
+    show: (agent) => (
+      <Usage label="Sessions" used={usageOf(agent).sessions} total={agent.capacity.maxSessions ?? null} />
+    ),
     by: (agent) => usageOf(agent).sessions,
     class: 'wide short',
   },
   {
     title: 'CPU reserved',
-    show: (agent) => <Usage label="CPU reserved" used={usageOf(agent).cpu} total={quantity(agent.capacity.cpu) || null} format={cores} />,
+    show: (agent) => (
+      <Usage
+        label="CPU reserved"
+        used={usageOf(agent).cpu}
+        total={quantity(agent.capacity.cpu) || null}
+        format={cores}
+      />
+    ),
     by: (agent) => loadOf(agent),
     class: 'wide',
   },
   {
     title: 'Memory reserved',
-    show: (agent) => <Usage label="Memory reserved" used={usageOf(agent).memory} total={quantity(agent.capacity.memory) || null} format={bytes} />,
+    show: (agent) => (
+      <Usage
+        label="Memory reserved"
+        used={usageOf(agent).memory}
+        total={quantity(agent.capacity.memory) || null}
+        format={bytes}
+      />
+    ),
     by: (agent) => usageOf(agent).memory,
     class: 'wide amount',
   },
-  { title: 'Disk', show: (agent) => <Disk free={agent.diskFree} total={agent.diskTotal} />, by: (agent) => agent.diskFree ?? 0, class: 'wide' },
+  {
+    title: 'Disk',
+    show: (agent) => <Disk free={agent.diskFree} total={agent.diskTotal} />,
+    by: (agent) => agent.diskFree ?? 0,
+    class: 'wide',
+  },
   { title: 'Runtime', text: (agent) => [`${agent.platform} ${versionOf(agent)}`, isolationOf(agent)], class: 'wide' },
   { title: 'Actions', show: (agent) => <CordonButton agent={agent} />, class: 'buttons' },
 ];
@@ -66,7 +89,9 @@ export function Agents() {
   const [disks, setDisks] = useState(new Map<string, Partial<Agent>>());
   useEffect(() => {
     const take = ({ agents }: { agents: Agent[] }) =>
-      setDisks(new Map(agents.map(({ agentId, diskFree = null, diskTotal = null }) => [agentId, { diskFree, diskTotal }])));
+      setDisks(
+        new Map(agents.map(({ agentId, diskFree = null, diskTotal = null }) => [agentId, { diskFree, diskTotal }])),
+      );
     return poll(`/agents?limit=${MAX_DISKS}`, DISK_INTERVAL_MS, take);
   }, []);
   const all = agents.all.value.map((agent) => ({ ...agent, ...disks.get(agent.agentId) }));
@@ -75,16 +100,31 @@ export function Agents() {
     (agent) =>
       (!query.get('status') || agent.status === query.get('status')) &&
       (!query.get('scheduling') || agent.scheduling === query.get('scheduling')) &&
-      matchesSearch(agent.agentId, agent.platform, versionOf(agent), isolationOf(agent), agent.region, ...Object.entries(agent.labels).flat()),
+      matchesSearch(
+        agent.agentId,
+        agent.platform,
+        versionOf(agent),
+        isolationOf(agent),
+        agent.region,
+        ...Object.entries(agent.labels).flat(),
+      ),
   );
-  const note = shown.length === all.length ? plural(all.length, 'agent') : `${shown.length} of ${plural(all.length, 'agent')}`;
+  const note =
+    shown.length === all.length ? plural(all.length, 'agent') : `${shown.length} of ${plural(all.length, 'agent')}`;
   return (
     <>
       <Heading title="Agents" note={note}>
         <Search label="Search agents" />
         <Choice label="Status" name="status" all="Online and offline" options={['online', 'offline']} />
-        <Choice label="Scheduling" name="scheduling" all="All scheduling" options={['eligible', 'cordoned', 'draining']} />
-        <button type="button" class="primary" onClick={() => setAdding(true)}>Add agent</button>
+        <Choice
+          label="Scheduling"
+          name="scheduling"
+          all="All scheduling"
+          options={['eligible', 'cordoned', 'draining']}
+        />
+        <button type="button" class="primary" onClick={() => setAdding(true)}>
+          Add agent
+        </button>
       </Heading>
       <Table
         label="Agents"
@@ -93,7 +133,11 @@ export function Agents() {
         keyOf={(agent) => agent.agentId}
         open={(agent) => to(['agents', agent.agentId])}
         note={(agent) => agent.problem}
-        empty={agents.complete.value ? 'No agent matches. Agents run sessions on a machine, a Docker engine or a Kubernetes cluster.' : 'Loading'}
+        empty={
+          agents.complete.value
+            ? 'No agent matches. Agents run sessions on a machine, a Docker engine or a Kubernetes cluster.'
+            : 'Loading'
+        }
       />
       {adding && <AddAgent onClose={() => setAdding(false)} />}
     </>
@@ -142,7 +186,9 @@ function AddAgent({ onClose }: { onClose: () => void }) {
     <Dialog title={`Add agent ${created.id}`} onClose={onClose}>
       <ol>
         <li>
-          <p>On the machine of the agent, store this token in the file <code>join</code>. It works once, for an hour.</p>
+          <p>
+            On the machine of the agent, store this token in the file <code>join</code>. It works once, for an hour.
+          </p>
           <Copy text={created.token} label="Copy token" />
         </li>
         <li>
@@ -150,7 +196,11 @@ function AddAgent({ onClose }: { onClose: () => void }) {
           <Copy text={command} label="Copy command" />
         </li>
       </ol>
-      <footer><button type="button" class="primary" onClick={onClose}>Done</button></footer>
+      <footer>
+        <button type="button" class="primary" onClick={onClose}>
+          Done
+        </button>
+      </footer>
     </Dialog>
   );
 }

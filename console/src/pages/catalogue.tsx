@@ -5,7 +5,7 @@ import { place, setQuery, to } from '../router';
 import { OwnSessions, SharedSessions } from '../session/cards';
 import { readTemplate, templates } from '../state/live';
 import { isOperator } from '../state/login';
-import { TemplateIcon, categoryOf, matchesTemplate, resourcesOf, sizeOf, titleOf } from '../template';
+import { categoryOf, matchesTemplate, resourcesOf, sizeOf, TemplateIcon, titleOf } from '../template';
 import { Search } from '../ui/filters';
 import { Heading } from '../ui/show';
 import { NewSession } from './new_session';
@@ -31,8 +31,12 @@ export function Catalogue() {
   const categories = [...new Set(all.map(categoryOf))].sort((a, b) => a.localeCompare(b));
   const shown = all
     .filter((template) => (!category || categoryOf(template) === category) && matchesTemplate(template))
-    .sort((a, b) => Number(Boolean(a.unavailable)) - Number(Boolean(b.unavailable)) || titleOf(a).localeCompare(titleOf(b)));
-  const empty = all.length ? 'No template matches.' : 'There are no templates. An operator adds them on the page Templates.';
+    .sort(
+      (a, b) => Number(Boolean(a.unavailable)) - Number(Boolean(b.unavailable)) || titleOf(a).localeCompare(titleOf(b)),
+    );
+  const empty = all.length
+    ? 'No template matches.'
+    : 'There are no templates. An operator adds them on the page Templates.';
   return (
     <>
       <Heading title="Catalogue" note="Choose a program to start a session.">
@@ -43,13 +47,17 @@ export function Catalogue() {
       {categories.length > 1 && (
         <div class="chips" role="group" aria-label="Categories">
           {['', ...categories].map((name) => (
-            <button type="button" aria-pressed={name === category} onClick={() => setQuery('category', name)}>{name || 'All'}</button>
+            <button type="button" aria-pressed={name === category} onClick={() => setQuery('category', name)}>
+              {name || 'All'}
+            </button>
           ))}
         </div>
       )}
       {shown.length === 0 && <p class="empty">{templates.complete.value ? empty : 'Loading'}</p>}
       <ul class="cards" aria-label="Templates">
-        {shown.map((template) => <Card key={template.name} template={template} />)}
+        {shown.map((template) => (
+          <Card key={template.name} template={template} />
+        ))}
       </ul>
     </>
   );
@@ -67,10 +75,16 @@ function Card({ template }: { template: Template }) {
         <TemplateIcon name={template.name} template={template} />
         <div>
           <strong>{titleOf(template)}</strong>
-          <small>{categoryOf(template)} · {sizeOf(resourcesOf(template))}</small>
+          <small>
+            {categoryOf(template)} · {sizeOf(resourcesOf(template))}
+          </small>
         </div>
         <p>{template.manifest.spec.description}</p>
-        {template.unavailable && <p><strong>Unavailable:</strong> no machine can run it.</p>}
+        {template.unavailable && (
+          <p>
+            <strong>Unavailable:</strong> no machine can run it.
+          </p>
+        )}
       </a>
     </li>
   );

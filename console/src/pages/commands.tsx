@@ -5,23 +5,43 @@ import { place, to } from '../router';
 import { commands } from '../state/live';
 import { plural } from '../text';
 import { attempt } from '../ui/dialog';
-import { Choice, Search, matchesSearch } from '../ui/filters';
+import { Choice, matchesSearch, Search } from '../ui/filters';
 import { Ago, Heading, State } from '../ui/show';
-import { Table, type Column } from '../ui/table';
+import { type Column, Table } from '../ui/table';
 
 const IN_FLIGHT: readonly string[] = ['pending', 'sent', 'acknowledged'];
 
 const COLUMNS: Column<Command>[] = [
   { title: 'Action', text: (command) => command.action.replaceAll('_', ' ') },
-  { title: 'Status', show: (command) => <State value={command.status} />, by: (command) => command.status, class: 'wide amount' },
+  {
+    title: 'Status',
+    show: (command) => <State value={command.status} />,
+    by: (command) => command.status,
+    class: 'wide amount',
+  },
   {
     title: 'Session',
     text: (command) => command.sessionId,
     show: ({ sessionId }) => (sessionId ? <a href={to(['sessions', sessionId])}>{sessionId}</a> : '–'),
   },
-  { title: 'Agent', text: (command) => command.agentId, show: ({ agentId }) => <a href={to(['agents', agentId])}>{agentId}</a>, class: 'wide' },
-  { title: 'Sent', show: (command) => plural(command.attempts, 'time'), by: (command) => command.attempts, class: 'wide short' },
-  { title: 'Created', show: (command) => <Ago time={command.createdAt} />, by: (command) => command.createdAt, class: 'wide age' },
+  {
+    title: 'Agent',
+    text: (command) => command.agentId,
+    show: ({ agentId }) => <a href={to(['agents', agentId])}>{agentId}</a>,
+    class: 'wide',
+  },
+  {
+    title: 'Sent',
+    show: (command) => plural(command.attempts, 'time'),
+    by: (command) => command.attempts,
+    class: 'wide short',
+  },
+  {
+    title: 'Created',
+    show: (command) => <Ago time={command.createdAt} />,
+    by: (command) => command.createdAt,
+    class: 'wide age',
+  },
   { title: 'Actions', show: (command) => <CommandButton command={command} />, class: 'buttons' },
 ];
 
@@ -37,7 +57,12 @@ export function Commands() {
     <>
       <Heading title="Commands" note={`${plural(shown.length, 'command')}, ${status}`}>
         <Search label="Search commands" />
-        <Choice label="Status" name="status" all="In flight" options={['failed', 'completed', 'cancelled', 'expired']} />
+        <Choice
+          label="Status"
+          name="status"
+          all="In flight"
+          options={['failed', 'completed', 'cancelled', 'expired']}
+        />
       </Heading>
       <Table
         label="Commands"
@@ -46,7 +71,11 @@ export function Commands() {
         keyOf={(command) => command.commandId}
         note={(command) => command.error}
         order={{ column: 5, descending: true }}
-        empty={commands.complete.value ? `No command is ${status}. Commands tell agents to start and stop sessions.` : 'Loading'}
+        empty={
+          commands.complete.value
+            ? `No command is ${status}. Commands tell agents to start and stop sessions.`
+            : 'Loading'
+        }
       />
     </>
   );
@@ -56,10 +85,18 @@ function CommandButton({ command }: { command: Command }) {
   const act = (action: string) => attempt(() => send('POST', `/commands/${command.commandId}/${action}`));
   const name = `${command.action} of ${command.sessionId ?? command.agentId}`;
   if (command.status === 'pending' || command.status === 'sent') {
-    return <button type="button" onClick={() => act('cancel')} aria-label={`Cancel ${name}`}>Cancel</button>;
+    return (
+      <button type="button" onClick={() => act('cancel')} aria-label={`Cancel ${name}`}>
+        Cancel
+      </button>
+    );
   }
   if (['failed', 'cancelled', 'expired'].includes(command.status)) {
-    return <button type="button" onClick={() => act('retry')} aria-label={`Retry ${name}`}>Retry</button>;
+    return (
+      <button type="button" onClick={() => act('retry')} aria-label={`Retry ${name}`}>
+        Retry
+      </button>
+    );
   }
   return null;
 }

@@ -5,9 +5,9 @@ import { serverEvents } from '../api/lines';
 import type { Event } from '../api/types';
 import { place } from '../router';
 import { plural } from '../text';
-import { Choice, Search, matchesSearch } from '../ui/filters';
+import { Choice, matchesSearch, Search } from '../ui/filters';
 import { Heading } from '../ui/show';
-import { Table, type Column } from '../ui/table';
+import { type Column, Table } from '../ui/table';
 
 /** Revisions before now whose events are shown at first, and events that the page keeps. */
 const PAST_REVISIONS = 1_000;
@@ -16,11 +16,26 @@ const MAX_EVENTS = 5_000;
 const PAST_TIMEOUT_MS = 1_000;
 const SILENCE_MS = 40_000;
 const RETRY_MS = 1_000;
-const NOUNS = ['session', 'home', 'agent', 'command', 'lease', 'template', 'user', 'token', 'provider', 'member'] as const;
+const NOUNS = [
+  'session',
+  'home',
+  'agent',
+  'command',
+  'lease',
+  'template',
+  'user',
+  'token',
+  'provider',
+  'member',
+] as const;
 
 const COLUMNS: Column<Event>[] = [
   { title: 'Time', text: (event) => new Date(event.time).toLocaleTimeString(), by: order },
-  { title: 'Event', text: (event) => [event.kind.replace('.', ' ').replaceAll('_', ' '), subjectOf(event)], class: 'name' },
+  {
+    title: 'Event',
+    text: (event) => [event.kind.replace('.', ' ').replaceAll('_', ' '), subjectOf(event)],
+    class: 'name',
+  },
   { title: 'By', text: (event) => event.by, class: 'wide' },
   { title: 'Reason', text: reason, class: 'wide name' },
 ];
@@ -40,7 +55,10 @@ export function Events() {
   );
   return (
     <>
-      <Heading title="Events" note={events ? `${plural(shown.length, 'event')}${paused ? ', paused' : ', live'}` : 'Loading'}>
+      <Heading
+        title="Events"
+        note={events ? `${plural(shown.length, 'event')}${paused ? ', paused' : ', live'}` : 'Loading'}
+      >
         <Search label="Search events" />
         <Choice label="Kind" name="kind" all="All kinds" options={NOUNS} />
         <button type="button" aria-pressed={paused !== null} onClick={() => setPaused(paused ? null : (events ?? []))}>
@@ -53,7 +71,13 @@ export function Events() {
         columns={COLUMNS}
         keyOf={(event) => event.id}
         order={{ column: 0, descending: true }}
-        empty={!events ? 'Loading' : events.length ? 'No event matches.' : 'No recent events. Every change of the cluster appears here.'}
+        empty={
+          !events
+            ? 'Loading'
+            : events.length
+              ? 'No event matches.'
+              : 'No recent events. Every change of the cluster appears here.'
+        }
       />
     </>
   );

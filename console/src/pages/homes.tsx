@@ -7,16 +7,16 @@ import { homePath, useHomes } from '../state/homes';
 import { isOperator, user } from '../state/login';
 import { findTemplate } from '../template';
 import { bytes, plural } from '../text';
-import { Field, FormDialog, ask, attempt } from '../ui/dialog';
-import { Search, matchesSearch } from '../ui/filters';
+import { ask, attempt, Field, FormDialog } from '../ui/dialog';
+import { matchesSearch, Search } from '../ui/filters';
 import { Ago, Heading, State, TimeLeft } from '../ui/show';
-import { Lines, Table, type Column } from '../ui/table';
+import { type Column, Lines, Table } from '../ui/table';
 import { Snapshots } from './snapshots';
 
 const EMPTY = (
   <p>
-    There are no homes yet. A persistent home keeps your files from one session to the next. To get one, start a session from
-    the <a href={to(['new'])}>catalogue</a> and keep its home directory.
+    There are no homes yet. A persistent home keeps your files from one session to the next. To get one, start a session
+    from the <a href={to(['new'])}>catalogue</a> and keep its home directory.
   </p>
 );
 
@@ -29,7 +29,9 @@ export function Homes() {
     { title: 'Name', text: (home) => [home.name, home.template], class: 'name' },
     {
       title: 'State',
-      show: ({ state, keptUntil }) => <Lines lines={[<State value={state} />, keptUntil && <TimeLeft time={keptUntil} />]} />,
+      show: ({ state, keptUntil }) => (
+        <Lines lines={[<State value={state} />, keptUntil && <TimeLeft time={keptUntil} />]} />
+      ),
       by: (home) => `${home.state} ${home.keptUntil}`,
     },
     { title: 'Owner', text: (home) => home.user, class: isOperator.value ? 'wide' : 'hidden' },
@@ -46,7 +48,11 @@ export function Homes() {
       show: ({ session }) => (session ? <a href={to(['sessions', session])}>{session}</a> : '–'),
       class: 'wide',
     },
-    { title: 'Actions', show: (home) => <HomeButtons home={home} recover={() => setRecovering(home)} open={() => setOpenId(home.id)} />, class: 'buttons three homes' },
+    {
+      title: 'Actions',
+      show: (home) => <HomeButtons home={home} recover={() => setRecovering(home)} open={() => setOpenId(home.id)} />,
+      class: 'buttons three homes',
+    },
   ];
   const shown = (all ?? []).filter((home) =>
     matchesSearch(home.name, home.state, home.user, home.template, home.agentId, home.storage, home.session),
@@ -57,7 +63,9 @@ export function Homes() {
         <Search label="Search homes" />
       </Heading>
       {shown.some((home) => home.state === 'expiring') && (
-        <p class="attention warning">Expiring homes are deleted when their time is up. To keep one, its owner starts a session with it.</p>
+        <p class="attention warning">
+          Expiring homes are deleted when their time is up. To keep one, its owner starts a session with it.
+        </p>
       )}
       <Table
         label="Homes"
@@ -84,13 +92,19 @@ function HomeButtons({ home, recover, open }: { home: Home; recover: () => void;
   if (home.state === 'trashed') {
     return (
       <>
-        <button type="button" class="primary" onClick={recover} aria-label={`Undelete ${home.name}`}>Undelete</button>
-        <button type="button" onClick={() => remove(home)} aria-label={`Delete ${home.name}`}>Delete</button>
+        <button type="button" class="primary" onClick={recover} aria-label={`Undelete ${home.name}`}>
+          Undelete
+        </button>
+        <button type="button" onClick={() => remove(home)} aria-label={`Delete ${home.name}`}>
+          Delete
+        </button>
       </>
     );
   }
   const snapshots = home.state === 'persistent' && (
-    <button type="button" onClick={open} aria-label={`History of ${home.name}`}>History</button>
+    <button type="button" onClick={open} aria-label={`History of ${home.name}`}>
+      History
+    </button>
   );
   if (home.session) return <>{snapshots}</>;
   const template = home.user === user.value?.username && home.state !== 'unknown' && findTemplate(home.template ?? '');
@@ -98,14 +112,23 @@ function HomeButtons({ home, recover, open }: { home: Home; recover: () => void;
     <>
       {snapshots}
       {template && (
-        <button type="button" class="primary" onClick={() => go(to(['new'], { template: template.name, home: home.name }))} aria-label={`Use ${home.name}`}>
+        <button
+          type="button"
+          class="primary"
+          onClick={() => go(to(['new'], { template: template.name, home: home.name }))}
+          aria-label={`Use ${home.name}`}
+        >
           Use
         </button>
       )}
       {isOperator.value && home.state !== 'persistent' && (
-        <button type="button" onClick={recover} aria-label={`Assign ${home.name}`}>Assign</button>
+        <button type="button" onClick={recover} aria-label={`Assign ${home.name}`}>
+          Assign
+        </button>
       )}
-      <button type="button" onClick={() => remove(home)} aria-label={`Delete ${home.name}`}>Delete</button>
+      <button type="button" onClick={() => remove(home)} aria-label={`Delete ${home.name}`}>
+        Delete
+      </button>
     </>
   );
 }
@@ -113,8 +136,11 @@ function HomeButtons({ home, recover, open }: { home: Home; recover: () => void;
 async function remove(home: Home): Promise<void> {
   const name = `${home.name}${home.user ? ` of ${home.user}` : ''}`;
   const now = home.state !== 'persistent';
-  const text = now ? `All files and snapshots of home ${name} are lost for good.` : `Home ${name} stays in the trash for 7 days.`;
-  if (await ask('Delete this home?', text, 'Delete home')) await attempt(() => send('DELETE', homePath(home, '', { now: `${now}` })));
+  const text = now
+    ? `All files and snapshots of home ${name} are lost for good.`
+    : `Home ${name} stays in the trash for 7 days.`;
+  if (await ask('Delete this home?', text, 'Delete home'))
+    await attempt(() => send('DELETE', homePath(home, '', { now: `${now}` })));
 }
 
 function Undelete({ home, onClose }: { home: Home; onClose: () => void }) {
@@ -127,7 +153,8 @@ function Undelete({ home, onClose }: { home: Home; onClose: () => void }) {
 }
 
 function Assign({ home, onClose }: { home: Home; onClose: () => void }) {
-  const submit = ({ user, name }: Record<string, string>) => send('POST', homePath(home, '/assign'), { user, ...(name && { name }) });
+  const submit = ({ user, name }: Record<string, string>) =>
+    send('POST', homePath(home, '/assign'), { user, ...(name && { name }) });
   return (
     <FormDialog title={`Assign ${home.name}`} action="Assign home" submit={submit} onClose={onClose}>
       <p>The home becomes a persistent home of this user, who can then read its files.</p>

@@ -5,9 +5,9 @@ import type { Lease } from '../api/types';
 import { leaseChanges } from '../state/live';
 import { duration, plural } from '../text';
 import { ask, attempt } from '../ui/dialog';
-import { Search, matchesSearch } from '../ui/filters';
+import { matchesSearch, Search } from '../ui/filters';
 import { Ago, Heading, Usage } from '../ui/show';
-import { Table, type Column } from '../ui/table';
+import { type Column, Table } from '../ui/table';
 
 /** Renewals are no events, so the remaining times are read again. */
 const POLL_MS = 2_000;
@@ -15,12 +15,21 @@ const POLL_MS = 2_000;
 const MAX_LEASES = 1_000;
 
 const COLUMNS: Column<Lease>[] = [
-  { title: 'Lease, holder', text: (lease) => [lease.name, `${lease.holder}${lease.revoked ? ' (revoked)' : ''}`], class: 'name' },
+  {
+    title: 'Lease, holder',
+    text: (lease) => [lease.name, `${lease.holder}${lease.revoked ? ' (revoked)' : ''}`],
+    class: 'name',
+  },
   { title: 'Owner', text: (lease) => lease.owner, class: 'wide' },
   { title: 'Remaining', show: (lease) => <Remaining lease={lease} />, by: (lease) => lease.remainingMs ?? 0 },
   { title: 'Queue', text: queueOf, by: (lease) => lease.candidates.length, class: 'wide' },
   { title: 'Token', text: (lease) => `${lease.token}`, by: (lease) => lease.token, class: 'wide' },
-  { title: 'Granted', show: (lease) => <Ago time={lease.grantedAt} />, by: (lease) => lease.grantedAt, class: 'wide age' },
+  {
+    title: 'Granted',
+    show: (lease) => <Ago time={lease.grantedAt} />,
+    by: (lease) => lease.grantedAt,
+    class: 'wide age',
+  },
   { title: 'Actions', show: (lease) => <ReleaseButton lease={lease} />, class: 'buttons' },
 ];
 
@@ -75,5 +84,9 @@ function ReleaseButton({ lease }: { lease: Lease }) {
       await attempt(() => request(`/leases/${encodeURIComponent(lease.name)}`, { method: 'DELETE' }));
     }
   };
-  return <button type="button" onClick={release} disabled={lease.revoked} aria-label={`Release ${lease.name}`}>Release</button>;
+  return (
+    <button type="button" onClick={release} disabled={lease.revoked} aria-label={`Release ${lease.name}`}>
+      Release
+    </button>
+  );
 }

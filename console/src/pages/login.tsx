@@ -11,7 +11,10 @@ export function Login() {
   useEffect(() => {
     document.title = 'Log in · Regent';
     // The other ways to log in report a node that does not answer.
-    send<{ providers: typeof providers }>('GET', '/auth/providers').then((list) => setProviders(list.providers), () => {});
+    send<{ providers: typeof providers }>('GET', '/auth/providers').then(
+      (list) => setProviders(list.providers),
+      () => {},
+    );
   }, []);
   return (
     <main class="login">
@@ -19,7 +22,9 @@ export function Login() {
       <h1>Log in to Regent</h1>
       {notice.value && <p role="status">{notice.value}</p>}
       {providers.map(({ name }) => (
-        <Form key={`provider ${name}`} action={`Sign in with ${name}`} submit={() => beginSignIn(name)}>{null}</Form>
+        <Form key={`provider ${name}`} action={`Sign in with ${name}`} submit={() => beginSignIn(name)}>
+          {null}
+        </Form>
       ))}
       {byToken ? (
         <Form key="token" action="Log in" submit={(values) => useToken(values.token ?? '')}>

@@ -8,7 +8,15 @@ test('empty fields are left out of the request', () => {
 });
 
 test('cores, GiB, variables and tags are collected', () => {
-  const values = { cpu: '2', memory: '0.3', 'variable-0': 'A', 'value-0': '1', 'variable-1': 'B', 'value-1': '', tags: 'x, y,' };
+  const values = {
+    cpu: '2',
+    memory: '0.3',
+    'variable-0': 'A',
+    'value-0': '1',
+    'variable-1': 'B',
+    'value-1': '',
+    tags: 'x, y,',
+  };
   expect(bodyOf('demo', values)).toEqual({
     template: 'demo',
     resources: { cpu: '2000m', memory: '307Mi' },
@@ -18,17 +26,29 @@ test('cores, GiB, variables and tags are collected', () => {
 });
 
 test('parameters keep the exact texts of the template, and can be cleared', () => {
-  const parameters = [{ name: 'A', default: 'one\ntwo\n' }, { name: 'B', default: 'b' }];
-  expect(bodyOf('demo', { 'parameter-A': 'onetwo', 'parameter-B': '' }, parameters).parameters).toEqual({ A: 'one\ntwo\n', B: '' });
+  const parameters = [
+    { name: 'A', default: 'one\ntwo\n' },
+    { name: 'B', default: 'b' },
+  ];
+  expect(bodyOf('demo', { 'parameter-A': 'onetwo', 'parameter-B': '' }, parameters).parameters).toEqual({
+    A: 'one\ntwo\n',
+    B: '',
+  });
 });
 
 test('region and labels choose the agent', () => {
-  expect(bodyOf('demo', { region: 'eu', labels: 'disk = ssd, a=b=c' }).placement).toEqual({ region: 'eu', labels: { disk: 'ssd', a: 'b=c' } });
+  expect(bodyOf('demo', { region: 'eu', labels: 'disk = ssd, a=b=c' }).placement).toEqual({
+    region: 'eu',
+    labels: { disk: 'ssd', a: 'b=c' },
+  });
   expect(() => bodyOf('demo', { labels: 'gpu' })).toThrow('KEY=VALUE');
 });
 
 test('only an explicit choice overrides the template', () => {
-  expect(bodyOf('demo', { restart: '', onHostLost: '', persistentHome: '' })).toEqual({ template: 'demo', resources: {} });
+  expect(bodyOf('demo', { restart: '', onHostLost: '', persistentHome: '' })).toEqual({
+    template: 'demo',
+    resources: {},
+  });
   const chosen = bodyOf('demo', { restart: 'never', onHostLost: 'replace', persistentHome: 'no' });
   expect(chosen).toMatchObject({ restart: 'never', onHostLost: 'replace', persistentHome: false });
   expect(bodyOf('demo', { onHostLost: 'exclusive' })).toEqual({ template: 'demo', resources: {}, exclusive: true });

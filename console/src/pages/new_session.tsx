@@ -5,7 +5,7 @@ import type { Home, Session, Template } from '../api/types';
 import { go, place, to } from '../router';
 import { useHomes } from '../state/homes';
 import { isOperator, user } from '../state/login';
-import { DEFAULT_CPU, DEFAULT_MEMORY, SizeField, TemplateIcon, resourcesOf, titleOf } from '../template';
+import { DEFAULT_CPU, DEFAULT_MEMORY, resourcesOf, SizeField, TemplateIcon, titleOf } from '../template';
 import { quantity } from '../text';
 import { Field, Form } from '../ui/dialog';
 import { Heading } from '../ui/show';
@@ -20,7 +20,9 @@ export function NewSession({ template }: { template: Template }) {
   return (
     <>
       <Heading title={`New session: ${titleOf(template)}`} note={template.manifest.spec.description} icon={icon}>
-        <a class="button" href={to(['new'])}>Other templates</a>
+        <a class="button" href={to(['new'])}>
+          Other templates
+        </a>
       </Heading>
       {template.unavailable && <p class="attention">Unavailable: {template.unavailable}</p>}
       <SessionForm template={template} />
@@ -53,8 +55,18 @@ function SessionForm({ template }: { template: Template }) {
         <div class="columns">
           <Field label="Name" name="name" placeholder="chosen for you" hint="Lower-case letters, digits and hyphens" />
           <Field label="CPU cores" name="cpu" type="amount" placeholder={short(quantity(cpu ?? DEFAULT_CPU))} />
-          <Field label="Memory in GiB" name="memory" type="amount" placeholder={short(quantity(memory ?? DEFAULT_MEMORY) / GIB)} />
-          <Field label="Disk in GiB" name="disk" type="amount" placeholder={disk ? short(quantity(disk) / GIB) : 'optional'} />
+          <Field
+            label="Memory in GiB"
+            name="memory"
+            type="amount"
+            placeholder={short(quantity(memory ?? DEFAULT_MEMORY) / GIB)}
+          />
+          <Field
+            label="Disk in GiB"
+            name="disk"
+            type="amount"
+            placeholder={disk ? short(quantity(disk) / GIB) : 'optional'}
+          />
         </div>
         {spec.parameters?.map(({ name, description, default: value, choices }) => (
           <Field
@@ -79,7 +91,11 @@ function SessionForm({ template }: { template: Template }) {
         </div>
         <div role="status">
           {isKept ? (
-            <HomeNote name={entered.home || template.name} template={template} owner={entered.user || (user.value?.username ?? '')} />
+            <HomeNote
+              name={entered.home || template.name}
+              template={template}
+              owner={entered.user || (user.value?.username ?? '')}
+            />
           ) : (
             <p class="attention warning">The session gets a temporary home. Its files are deleted with the session.</p>
           )}
@@ -87,15 +103,35 @@ function SessionForm({ template }: { template: Template }) {
         <details>
           <summary>More settings</summary>
           <div class="columns">
-            <Field label="Hibernate when unused for" name="idleTimeout" placeholder={spec.idleTimeout ?? 'never'} hint="Such as 30m or 2h" />
-            <Field label="End after" name="maxSessionDuration" placeholder={spec.maxSessionDuration ?? 'never'} hint="Such as 8h" />
+            <Field
+              label="Hibernate when unused for"
+              name="idleTimeout"
+              placeholder={spec.idleTimeout ?? 'never'}
+              hint="Such as 30m or 2h"
+            />
+            <Field
+              label="End after"
+              name="maxSessionDuration"
+              placeholder={spec.maxSessionDuration ?? 'never'}
+              hint="Such as 8h"
+            />
             <Field label="Tags" name="tags" hint="Separated by commas" />
             {spec.allowImage && <Field label="Image" name="image" placeholder={spec.baseImage ?? ''} />}
             {isOperator.value && <Field label="Owner" name="user" placeholder={user.value?.username ?? ''} />}
           </div>
           <div class="columns">
-            <Field label="Restart policy" name="restart" placeholder={`${FROM_TEMPLATE}: ${spec.restart ?? 'never'}`} options={['never', 'on-failure', 'always']} />
-            <Field label="If its machine is lost" name="onHostLost" placeholder={`${FROM_TEMPLATE}: ${onHostLost}`} options={['wait', 'restore', 'replace', 'exclusive']} />
+            <Field
+              label="Restart policy"
+              name="restart"
+              placeholder={`${FROM_TEMPLATE}: ${spec.restart ?? 'never'}`}
+              options={['never', 'on-failure', 'always']}
+            />
+            <Field
+              label="If its machine is lost"
+              name="onHostLost"
+              placeholder={`${FROM_TEMPLATE}: ${onHostLost}`}
+              options={['wait', 'restore', 'replace', 'exclusive']}
+            />
           </div>
           <div class="columns">
             <Field label="Region" name="region" placeholder="any" />
@@ -110,7 +146,9 @@ function SessionForm({ template }: { template: Template }) {
                   <Field label={`Value of variable ${n + 1}`} name={`value-${n}`} />
                 </div>
               ))}
-              <button type="button" onClick={() => setVariables(variables + 1)}>Add a variable</button>
+              <button type="button" onClick={() => setVariables(variables + 1)}>
+                Add a variable
+              </button>
             </fieldset>
           )}
           {spec.whenFull !== 'queue' && (
@@ -127,20 +165,38 @@ function SessionForm({ template }: { template: Template }) {
 function HomeNote({ name, template, owner }: { name: string; template: Template; owner: string }) {
   const homes = useHomes(owner);
   if (!homes) return <p class="attention calm">The files are kept in home {name}.</p>;
-  const { text, isUsable } = describeHome(name, template, homes.find((home) => home.name === name));
+  const { text, isUsable } = describeHome(
+    name,
+    template,
+    homes.find((home) => home.name === name),
+  );
   const others = homes.filter((home) => home.name !== name && describeHome(home.name, template, home).isUsable);
   return (
     <>
       <p class={isUsable ? 'attention calm' : 'attention'}>{text}</p>
-      {others.length > 0 && <p><small>Other homes that you can enter: {others.map((home) => home.name).join(', ')}</small></p>}
+      {others.length > 0 && (
+        <p>
+          <small>Other homes that you can enter: {others.map((home) => home.name).join(', ')}</small>
+        </p>
+      )}
     </>
   );
 }
 
 /** Describes the persistent home of a new session. `home` is the owner's home with this name, if there is one. */
-export function describeHome(name: string, template: Template, home: Home | undefined): { text: string; isUsable: boolean } {
-  const usable = (text: string) => ({ text: `${text} Its files are kept when you delete the session.`, isUsable: true });
-  const refused = (reason: string) => ({ text: `Home ${name} ${reason}. Enter another name for the home.`, isUsable: false });
+export function describeHome(
+  name: string,
+  template: Template,
+  home: Home | undefined,
+): { text: string; isUsable: boolean } {
+  const usable = (text: string) => ({
+    text: `${text} Its files are kept when you delete the session.`,
+    isUsable: true,
+  });
+  const refused = (reason: string) => ({
+    text: `Home ${name} ${reason}. Enter another name for the home.`,
+    isUsable: false,
+  });
   if (!home) return usable(`Home ${name} will be new and empty.`);
   if (home.state === 'trashed') return refused('is in the trash');
   if (home.state === 'deleting') return refused('is being deleted');
@@ -151,18 +207,28 @@ export function describeHome(name: string, template: Template, home: Home | unde
   if (home.session) return refused(`is in use by session ${home.session}`);
   const where = home.storage ? ` on storage ${home.storage}` : home.agentId ? ` on agent ${home.agentId}` : '';
   const binds = isOfOther && (network === 'restricted' || allowedUsers?.length || allowedGroups?.length);
-  return usable(`The session continues with home ${name}${where}.${binds ? ' Afterwards, no other template can use this home.' : ''}`);
+  return usable(
+    `The session continues with home ${name}${where}.${binds ? ' Afterwards, no other template can use this home.' : ''}`,
+  );
 }
 
 /** Returns the body of the request. Leaves out what the user did not enter, so that the defaults apply. */
-export function bodyOf(template: string, values: Record<string, string>, parameters: Parameter[] = []): Record<string, unknown> {
+export function bodyOf(
+  template: string,
+  values: Record<string, string>,
+  parameters: Parameter[] = [],
+): Record<string, unknown> {
   const env: Record<string, string> = {};
   for (const [field, name] of Object.entries(values)) {
     if (field.startsWith('variable-') && name) env[name] = values[field.replace('variable', 'value')] ?? '';
   }
   const given = (...fields: string[]) =>
     Object.fromEntries(fields.filter((field) => values[field]).map((field) => [field, values[field]]));
-  const list = (text = '') => text.split(',').map((item) => item.trim()).filter(Boolean);
+  const list = (text = '') =>
+    text
+      .split(',')
+      .map((item) => item.trim())
+      .filter(Boolean);
   const tags = list(values.tags);
   const labels = list(values.labels).map((label) => {
     const pair = /^(.+?)\s*=\s*(.*)$/.exec(label);

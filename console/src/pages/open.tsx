@@ -25,7 +25,8 @@ export function Open() {
     location.replace(`${link}&${new URLSearchParams({ path: query.get('path') ?? '/' })}${location.hash}`);
   };
   const start = async () => {
-    if (Date.now() - Number(sessionStorage.getItem(key)) < LOOP_MS) return setQuestion('Your browser must accept cookies.');
+    if (Date.now() - Number(sessionStorage.getItem(key)) < LOOP_MS)
+      return setQuestion('Your browser must accept cookies.');
     // Any page can send its visitor here, and operators can open every session.
     const owner = isOperator.value && (await read<Session>(`/sessions/${encodeURIComponent(name)}`)).user;
     if (owner && owner !== user.value?.username) setQuestion(`This session belongs to ${owner}.`);
@@ -37,7 +38,10 @@ export function Open() {
       <Heading title={`Opening ${name}`} />
       {question && (
         <p role="status">
-          {question} <button type="button" onClick={() => enter().catch(fail)}>Open session</button>
+          {question}{' '}
+          <button type="button" onClick={() => enter().catch(fail)}>
+            Open session
+          </button>
         </p>
       )}
     </>

@@ -11,7 +11,17 @@ test('writes are the growth of the revision', () => {
 
 test('paused sessions reserve no CPU, and stopped and ended ones nothing', () => {
   const session = (state: string, sleep?: string) =>
-    ({ state, sleep, agentId: 'a', resources: { cpu: '2', cpuRequest: '500m', memory: '1Ki', gpu: 1 } }) as unknown as Session;
-  const usage = addUp([session('running'), session('hibernated', 'paused'), session('hibernated', 'stopped'), session('failed')]);
+    ({
+      state,
+      sleep,
+      agentId: 'a',
+      resources: { cpu: '2', cpuRequest: '500m', memory: '1Ki', gpu: 1 },
+    }) as unknown as Session;
+  const usage = addUp([
+    session('running'),
+    session('hibernated', 'paused'),
+    session('hibernated', 'stopped'),
+    session('failed'),
+  ]);
   expect(usage.get('a')).toEqual({ sessions: 2, stopped: 1, cpu: 0.5, memory: 2048, gpu: 2 });
 });

@@ -1,6 +1,7 @@
 // The state of the cluster in one look, for operators.
-import { useEffect, useState } from 'preact/hooks';
+
 import type { ComponentChildren } from 'preact';
+import { useEffect, useState } from 'preact/hooks';
 import { poll, send } from '../api/client';
 import type { Cluster, Member, MetricSample } from '../api/types';
 import { to } from '../router';
@@ -12,8 +13,8 @@ import { loadOf, usageOf } from '../state/usage';
 import { plural } from '../text';
 import { Chart, type Point } from '../ui/chart';
 import { ask, attempt } from '../ui/dialog';
-import { Disk, Heading, Instructions, Panel, State, Usage, toneOf } from '../ui/show';
-import { Table, type Column } from '../ui/table';
+import { Disk, Heading, Instructions, Panel, State, toneOf, Usage } from '../ui/show';
+import { type Column, Table } from '../ui/table';
 import { SESSION_STATES } from './sessions';
 
 const HISTORY_POLL_MS = 10_000;
@@ -49,23 +50,43 @@ function Attention({ status }: { status: Cluster | null }) {
   const items: ComponentChildren[] = (status?.problems ?? []).map((problem) => <Problem problem={problem} />);
   if (offline.length === 1) {
     const id = offline[0]!.agentId;
-    items.push(<>agent {id} is offline. <a href={to(['agents', id])}>Show agent {id}</a></>);
+    items.push(
+      <>
+        agent {id} is offline. <a href={to(['agents', id])}>Show agent {id}</a>
+      </>,
+    );
   } else if (offline.length) {
-    items.push(<>{offline.length} agents are offline. <a href={to(['agents'], { status: 'offline' })}>Show offline agents</a></>);
+    items.push(
+      <>
+        {offline.length} agents are offline. <a href={to(['agents'], { status: 'offline' })}>Show offline agents</a>
+      </>,
+    );
   }
   if (waiting.length) {
     const text = `${plural(waiting.length, 'session')} ${waiting.length === 1 ? 'waits' : 'wait'} for an agent with free capacity.`;
-    items.push(<>{text} <a href={to(['sessions'], { state: 'pending' })}>Show waiting sessions</a></>);
+    items.push(
+      <>
+        {text} <a href={to(['sessions'], { state: 'pending' })}>Show waiting sessions</a>
+      </>,
+    );
   }
   if (failed.length) {
-    items.push(<>{plural(failed.length, 'command')} failed. <a href={to(['commands'], { status: 'failed' })}>Show and retry</a></>);
+    items.push(
+      <>
+        {plural(failed.length, 'command')} failed. <a href={to(['commands'], { status: 'failed' })}>Show and retry</a>
+      </>,
+    );
   }
   return (
     <section class={items.length ? 'attention' : 'attention calm'} aria-label="Needs attention">
       {items.length ? (
         <>
           <h2>Needs attention</h2>
-          <ul>{items.map((item) => <li>{item}</li>)}</ul>
+          <ul>
+            {items.map((item) => (
+              <li>{item}</li>
+            ))}
+          </ul>
         </>
       ) : (
         <p>{status ? 'No problems found' : 'Loading'}</p>
@@ -88,7 +109,10 @@ function Problem({ problem }: { problem: NonNullable<Cluster['problems']>[number
 function History() {
   const [samples, setSamples] = useState<readonly MetricSample[]>([]);
   // Each node has its own history, so this read has no consistency to choose.
-  useEffect(() => poll<{ samples: MetricSample[] }>('/cluster/history', HISTORY_POLL_MS, (body) => setSamples(body.samples)), []);
+  useEffect(
+    () => poll<{ samples: MetricSample[] }>('/cluster/history', HISTORY_POLL_MS, (body) => setSamples(body.samples)),
+    [],
+  );
   const points = (value: (sample: MetricSample) => number): Point[] =>
     samples.map((sample) => ({ time: Date.parse(sample.time), value: value(sample) }));
   return (
@@ -127,7 +151,13 @@ function Nodes({ status }: { status: Cluster }) {
   ];
   return (
     <Panel title="Nodes">
-      <Table label="Nodes" records={status.members} columns={columns} keyOf={(member) => `${member.id}`.padStart(20)} empty="Loading" />
+      <Table
+        label="Nodes"
+        records={status.members}
+        columns={columns}
+        keyOf={(member) => `${member.id}`.padStart(20)}
+        empty="Loading"
+      />
     </Panel>
   );
 }
@@ -156,13 +186,19 @@ function NodeButtons({ member, status }: { member: Member; status: Cluster }) {
   return (
     <>
       {member.reachable && member.voter && id !== status.leader && (
-        <button type="button" onClick={lead} aria-label={`Make leader: node ${id}`}>Make leader</button>
+        <button type="button" onClick={lead} aria-label={`Make leader: node ${id}`}>
+          Make leader
+        </button>
       )}
       {isAdmin.value && member.reachable && !member.voter && (
-        <button type="button" onClick={promote} aria-label={`Make voter: node ${id}`}>Make voter</button>
+        <button type="button" onClick={promote} aria-label={`Make voter: node ${id}`}>
+          Make voter
+        </button>
       )}
       {isAdmin.value && !member.reachable && (
-        <button type="button" onClick={remove} aria-label={`Remove node ${id}`}>Remove</button>
+        <button type="button" onClick={remove} aria-label={`Remove node ${id}`}>
+          Remove
+        </button>
       )}
     </>
   );
@@ -206,12 +242,22 @@ function BusiestAgents() {
     .slice(0, BUSIEST);
   return (
     <Panel title="Agents" link={<a href={to(['agents'])}>{plural(all.length, 'agent')}</a>}>
-      {all.length === 0 && <p class="empty">{agents.complete.value ? 'No agents. Add one on the page Agents.' : 'Loading'}</p>}
+      {all.length === 0 && (
+        <p class="empty">{agents.complete.value ? 'No agents. Add one on the page Agents.' : 'Loading'}</p>
+      )}
       <ul class="agents">
         {busiest.map(({ agent, load }) => (
           <li>
             <a href={to(['agents', agent.agentId])}>{agent.agentId}</a>
-            <State value={agent.problem ? 'unhealthy' : agent.status === 'online' && agent.scheduling !== 'eligible' ? agent.scheduling : agent.status} />
+            <State
+              value={
+                agent.problem
+                  ? 'unhealthy'
+                  : agent.status === 'online' && agent.scheduling !== 'eligible'
+                    ? agent.scheduling
+                    : agent.status
+              }
+            />
             <span>{plural(usageOf(agent).sessions, 'session')}</span>
             <Usage label="Scarcest resource" used={load} total={1} text={`${Math.round(load * 100)} % reserved`} />
           </li>

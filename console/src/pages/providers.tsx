@@ -5,7 +5,7 @@ import type { Provider, ProviderTest } from '../api/types';
 import { users } from '../state/live';
 import { beginSignIn, testCallback } from '../state/sign_in';
 import { plural } from '../text';
-import { Dialog, Field, FormDialog, ask, attempt } from '../ui/dialog';
+import { ask, attempt, Dialog, Field, FormDialog } from '../ui/dialog';
 import { Facts, Heading, Panel } from '../ui/show';
 
 const POLL_INTERVAL_MS = 2000;
@@ -14,20 +14,32 @@ export function Providers() {
   const [providers, setProviders] = useState<Provider[] | null>(null);
   const [asking, setAsking] = useState('');
   const [result, setResult] = useState<ProviderTest | null>(null);
-  const test = async (name: string, body: object) => setResult(await send<ProviderTest>('POST', `/identity-providers/${name}/test`, body));
+  const test = async (name: string, body: object) =>
+    setResult(await send<ProviderTest>('POST', `/identity-providers/${name}/test`, body));
   useEffect(() => {
     const callback = testCallback.value;
     testCallback.value = null;
     if (callback) void attempt(() => test(callback().provider, { callback: callback() }));
-    return poll<{ providers: Provider[] }>('/identity-providers', POLL_INTERVAL_MS, (body) => setProviders(body.providers));
+    return poll<{ providers: Provider[] }>('/identity-providers', POLL_INTERVAL_MS, (body) =>
+      setProviders(body.providers),
+    );
   }, []);
   return (
     <>
       <Heading title="Providers" note={providers ? plural(providers.length, 'identity provider') : ''} />
-      {providers?.map((provider) => <Settings key={provider.name} provider={provider} askForJwt={() => setAsking(provider.name)} />)}
-      <p class="muted">To add or change a provider, run <code>regent provider apply -f FILE</code>.</p>
+      {providers?.map((provider) => (
+        <Settings key={provider.name} provider={provider} askForJwt={() => setAsking(provider.name)} />
+      ))}
+      <p class="muted">
+        To add or change a provider, run <code>regent provider apply -f FILE</code>.
+      </p>
       {asking && (
-        <FormDialog title={`Test ${asking}`} action="Test" submit={(values) => test(asking, values)} onClose={() => setAsking('')}>
+        <FormDialog
+          title={`Test ${asking}`}
+          action="Test"
+          submit={(values) => test(asking, values)}
+          onClose={() => setAsking('')}
+        >
           <Field label="JWT" name="jwt" required hint="The test creates no user and no token." />
         </FormDialog>
       )}
@@ -41,19 +53,33 @@ function Settings({ provider, askForJwt }: { provider: Provider; askForJwt: () =
   const count = plural(users.all.value.filter((user) => user.provider === name).length, 'user');
   const remove = async () => {
     const text = `${count} will be logged out, and can no longer sign in. Their sessions and homes stay.`;
-    if (await ask(`Delete ${name}?`, text, 'Delete provider')) await attempt(() => send('DELETE', `/identity-providers/${name}`));
+    if (await ask(`Delete ${name}?`, text, 'Delete provider'))
+      await attempt(() => send('DELETE', `/identity-providers/${name}`));
   };
   const buttons = (
     <div class="provider-actions">
-      {provider.clientId && <button type="button" onClick={() => attempt(() => beginSignIn(name, true))}>Test sign-in</button>}
-      {!!provider.audiences?.length && <button type="button" onClick={askForJwt}>Test a JWT</button>}
-      <button type="button" onClick={remove}>Delete</button>
+      {provider.clientId && (
+        <button type="button" onClick={() => attempt(() => beginSignIn(name, true))}>
+          Test sign-in
+        </button>
+      )}
+      {!!provider.audiences?.length && (
+        <button type="button" onClick={askForJwt}>
+          Test a JWT
+        </button>
+      )}
+      <button type="button" onClick={remove}>
+        Delete
+      </button>
     </div>
   );
   const rules = provider.rules.map(({ claims, role, quota }, index): [string, string] => {
     const conditions = Object.entries(claims).map(([claim, value]) => `${claim} is ${[value].flat().join(' or ')}`);
     const limits = Object.entries(quota ?? {}).map((limit) => limit.join(' '));
-    return [`Rule ${index + 1}`, `${role} if ${conditions.join(' and ')}${limits.length ? `; quota: ${limits.join(', ')}` : ''}`];
+    return [
+      `Rule ${index + 1}`,
+      `${role} if ${conditions.join(' and ')}${limits.length ? `; quota: ${limits.join(', ')}` : ''}`,
+    ];
   });
   return (
     <Panel title={name} link={buttons}>
@@ -74,7 +100,13 @@ function Settings({ provider, askForJwt }: { provider: Provider; askForJwt: () =
   );
 }
 
-function Result({ result: { user, rule, refusal, claims, missingClaims }, onClose }: { result: ProviderTest; onClose: () => void }) {
+function Result({
+  result: { user, rule, refusal, claims, missingClaims },
+  onClose,
+}: {
+  result: ProviderTest;
+  onClose: () => void;
+}) {
   return (
     <Dialog title={user ? 'The sign-in would succeed' : 'The sign-in would fail'} onClose={onClose}>
       {refusal && <p class="error">{refusal}</p>}
@@ -87,9 +119,13 @@ function Result({ result: { user, rule, refusal, claims, missingClaims }, onClos
           ['Missing or unverified', missingClaims.join(', ')],
         ]}
       />
-      <pre class="panel output" tabIndex={0}>{JSON.stringify(claims, null, 2)}</pre>
+      <pre class="panel output" tabIndex={0}>
+        {JSON.stringify(claims, null, 2)}
+      </pre>
       <footer>
-        <button type="button" onClick={onClose}>Close</button>
+        <button type="button" onClick={onClose}>
+          Close
+        </button>
       </footer>
     </Dialog>
   );

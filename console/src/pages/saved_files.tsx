@@ -15,7 +15,8 @@ export function SavedFiles({ home, snapshot }: { home: Home; snapshot: string })
   const [folder, setFolder] = useState(HOME);
   const [listing, setListing] = useState<SavedFolder | null>(null);
   const [error, setError] = useState('');
-  const address = (action: string, path: string) => homePath(home, action, { snapshot, path: path.slice(HOME.length + 1) });
+  const address = (action: string, path: string) =>
+    homePath(home, action, { snapshot, path: path.slice(HOME.length + 1) });
 
   useEffect(() => {
     let isShown = true;
@@ -36,14 +37,24 @@ export function SavedFiles({ home, snapshot }: { home: Home; snapshot: string })
   return (
     <>
       <Path folder={folder} home={HOME} open={setFolder} />
-      {error ? <p class="error" role="alert">{error}</p> : <p role="status">{summary(listing)}</p>}
+      {error ? (
+        <p class="error" role="alert">
+          {error}
+        </p>
+      ) : (
+        <p role="status">{summary(listing)}</p>
+      )}
       <ul class="saved-files">
         {listing?.entries.map(({ name, kind, bytes: size }) => (
           <li key={name}>
             {kind === 'folder' ? (
-              <button type="button" class="link" onClick={() => setFolder(`${folder}/${name}`)}>{visible(name)}/</button>
+              <button type="button" class="link" onClick={() => setFolder(`${folder}/${name}`)}>
+                {visible(name)}/
+              </button>
             ) : (
-              <span>{visible(name)}, {bytes(size)}</span>
+              <span>
+                {visible(name)}, {bytes(size)}
+              </span>
             )}
             <button
               type="button"
@@ -62,5 +73,7 @@ export function SavedFiles({ home, snapshot }: { home: Home; snapshot: string })
 function summary(listing: SavedFolder | null): string {
   if (!listing) return 'Loading';
   if (!listing.total) return 'This folder is empty.';
-  return listing.total > listing.entries.length ? `The first ${listing.entries.length} of ${listing.total} entries` : '';
+  return listing.total > listing.entries.length
+    ? `The first ${listing.entries.length} of ${listing.total} entries`
+    : '';
 }

@@ -4,17 +4,17 @@ import { useEffect, useState } from 'preact/hooks';
 import { ApiProblem, read } from '../api/client';
 import type { Session } from '../api/types';
 import { isChosen, place, to } from '../router';
-import { SessionButtons, desktopPort, hasEnded, isGuest, mayExec } from '../session/actions';
+import { desktopPort, hasEnded, isGuest, mayExec, SessionButtons } from '../session/actions';
 import { Desktop } from '../session/desktop';
 import { Details } from '../session/details';
 import { Files } from '../session/files';
 import { Log } from '../session/log';
 import { noteOf, stateOf } from '../session/status';
-import { Terminal, preload } from '../session/terminal';
+import { preload, Terminal } from '../session/terminal';
 import { sessions } from '../state/live';
 import { TemplateIcon } from '../template';
 import { capitalised } from '../text';
-import { Heading, State, fullTime } from '../ui/show';
+import { fullTime, Heading, State } from '../ui/show';
 
 /** These tabs start programs or take the keyboard, so a link from another site must not open them. */
 const INTERACTIVE = ['terminal', 'files', 'desktop'];
@@ -49,7 +49,11 @@ export function SessionPage({ name }: { name: string }) {
   if (isLive && vnc !== null && !isGuest(session)) {
     // The desktop reconnects by itself, which would wake the session.
     const isAsleep = session.state === 'hibernating' || session.state === 'hibernated';
-    tabs.desktop = isAsleep ? <p class="empty">Wake the session to see its desktop.</p> : <Desktop session={name} port={vnc} />;
+    tabs.desktop = isAsleep ? (
+      <p class="empty">Wake the session to see its desktop.</p>
+    ) : (
+      <Desktop session={name} port={vnc} />
+    );
   }
   const tab = Object.hasOwn(tabs, wanted) ? wanted : 'details';
   // Hidden tabs start no new shell after a wake or restart, and a hidden desktop would only cause traffic.
@@ -59,18 +63,24 @@ export function SessionPage({ name }: { name: string }) {
     <>
       <Heading
         title={name}
-        note={<><State value={stateOf(session)} /> {noteOf(session)}</>}
+        note={
+          <>
+            <State value={stateOf(session)} /> {noteOf(session)}
+          </>
+        }
         icon={<TemplateIcon name={session.template} size="large" />}
       >
         <SessionButtons session={session} />
       </Heading>
       {session.outdated && isLive && !isGuest(session) && (
-        <p class="attention calm">The template of this session, or its rights to shared folders, have changed. Update applies that.</p>
+        <p class="attention calm">
+          The template of this session, or its rights to shared folders, have changed. Update applies that.
+        </p>
       )}
       {session.drainDeadline && (
         <p class="attention warning">
-          Agent {session.agentId} is being drained. This session ends or moves at <strong>{fullTime(session.drainDeadline)}</strong>.
-          {' '}
+          Agent {session.agentId} is being drained. This session ends or moves at{' '}
+          <strong>{fullTime(session.drainDeadline)}</strong>.{' '}
           {session.onHostLost === 'replace' && !session.home
             ? 'Unless its home is saved, it moves with an empty one, and its files stay on that agent for 24 hours.'
             : 'Its files are kept.'}
@@ -78,22 +88,33 @@ export function SessionPage({ name }: { name: string }) {
       )}
       {session.filesKeptUntil && !isGuest(session) && (
         <p class="attention warning">
-          The files of this session are kept until <strong>{fullTime(session.filesKeptUntil)}</strong>. Restart continues with
-          them; Delete removes them now.
+          The files of this session are kept until <strong>{fullTime(session.filesKeptUntil)}</strong>. Restart
+          continues with them; Delete removes them now.
         </p>
       )}
       <nav class="tabs" aria-label="Parts of the session">
         {Object.keys(tabs).map((id) => (
-          <a href={to(['sessions', name, id])} aria-current={id === tab ? 'page' : undefined}>{capitalised(id)}</a>
+          <a href={to(['sessions', name, id])} aria-current={id === tab ? 'page' : undefined}>
+            {capitalised(id)}
+          </a>
         ))}
       </nav>
       {!opened.has(tab) && (
         <p class="empty">
           This session belongs to {session.user}.{' '}
-          <button type="button" onClick={() => (isChosen.value = true)}>Connect</button>
+          <button type="button" onClick={() => (isChosen.value = true)}>
+            Connect
+          </button>
         </p>
       )}
-      {Object.entries(tabs).map(([id, content]) => opened.has(id) && <div key={id} class={id === tab ? '' : 'away'}>{content}</div>)}
+      {Object.entries(tabs).map(
+        ([id, content]) =>
+          opened.has(id) && (
+            <div key={id} class={id === tab ? '' : 'away'}>
+              {content}
+            </div>
+          ),
+      )}
     </>
   );
 }

@@ -2,7 +2,7 @@
 import { useState } from 'preact/hooks';
 import type { Session } from '../api/types';
 import { place, to } from '../router';
-import { SessionButtons, hasEnded } from '../session/actions';
+import { hasEnded, SessionButtons } from '../session/actions';
 import { BulkActions } from '../session/bulk';
 import { SharedSessions } from '../session/cards';
 import { drainedOf, noteOf, rankOf, stateOf } from '../session/status';
@@ -10,13 +10,23 @@ import { sessions } from '../state/live';
 import { isOperator } from '../state/login';
 import { TemplateIcon } from '../template';
 import { plural } from '../text';
-import { Choice, Search, matchesSearch } from '../ui/filters';
-import { Ago, Heading, State, TimeLeft, fullTime } from '../ui/show';
-import { ICON, Lines, Table, type Column } from '../ui/table';
+import { Choice, matchesSearch, Search } from '../ui/filters';
+import { Ago, fullTime, Heading, State, TimeLeft } from '../ui/show';
+import { type Column, ICON, Lines, Table } from '../ui/table';
 
 export const SESSION_STATES = [
-  'pending', 'starting', 'running', 'unreachable', 'hibernating', 'hibernated', 'waking', 'restarting',
-  'terminating', 'terminated', 'failed', 'lost',
+  'pending',
+  'starting',
+  'running',
+  'unreachable',
+  'hibernating',
+  'hibernated',
+  'waking',
+  'restarting',
+  'terminating',
+  'terminated',
+  'failed',
+  'lost',
 ] as const;
 
 const COLUMNS: Column<Session>[] = [
@@ -26,7 +36,9 @@ const COLUMNS: Column<Session>[] = [
     show: ({ name, template }) => (
       <div class="titled">
         <TemplateIcon name={template} size="small" />
-        <div><Lines lines={[<a href={to(['sessions', name])}>{name}</a>, template]} /></div>
+        <div>
+          <Lines lines={[<a href={to(['sessions', name])}>{name}</a>, template]} />
+        </div>
       </div>
     ),
     extra: ICON,
@@ -36,7 +48,12 @@ const COLUMNS: Column<Session>[] = [
   { title: 'User', text: (session) => session.user, class: 'wide operator' },
   { title: 'Home', text: (session) => session.home ?? 'temporary', show: homeOf, class: 'wide' },
   { title: 'Agent', text: (session) => session.agentId, class: 'wide operator' },
-  { title: 'Created', show: (session) => <Ago time={session.createdAt} />, by: (session) => session.createdAt, class: 'wide age' },
+  {
+    title: 'Created',
+    show: (session) => <Ago time={session.createdAt} />,
+    by: (session) => session.createdAt,
+    class: 'wide age',
+  },
   { title: 'Actions', show: (session) => <SessionButtons session={session} inRow />, class: 'buttons three' },
 ];
 /** The column of the state, after those of the selection and the name. */
@@ -73,7 +90,9 @@ export function Sessions() {
       <Heading title="Sessions" note={note}>
         <Search label="Search sessions" />
         <Choice label="State" name="state" all="Not ended" options={['all', 'ended', ...SESSION_STATES]} />
-        <a class="button primary" href={to(['new'])}>New session</a>
+        <a class="button primary" href={to(['new'])}>
+          New session
+        </a>
       </Heading>
       <SharedSessions />
       <Drains sessions={drainedOf(shown)} />
@@ -88,7 +107,8 @@ export function SessionTable(props: { sessions: readonly Session[]; empty: strin
   const selected = props.sessions.filter((session) => names.has(session.name));
   const isAll = selected.length === props.sessions.length;
   const select = (names: string[]) => setNames(new Set(names));
-  const toggle = (name: string) => select(names.has(name) ? [...names].filter((other) => other !== name) : [...names, name]);
+  const toggle = (name: string) =>
+    select(names.has(name) ? [...names].filter((other) => other !== name) : [...names, name]);
   const selection: Column<Session> = {
     title: (
       <input
@@ -99,7 +119,9 @@ export function SessionTable(props: { sessions: readonly Session[]; empty: strin
         onChange={() => select(isAll ? [] : props.sessions.map((session) => session.name))}
       />
     ),
-    show: ({ name }) => <input type="checkbox" aria-label={`Select ${name}`} checked={names.has(name)} onChange={() => toggle(name)} />,
+    show: ({ name }) => (
+      <input type="checkbox" aria-label={`Select ${name}`} checked={names.has(name)} onChange={() => toggle(name)} />
+    ),
     class: 'select',
   };
   const columns = COLUMNS.map((column) =>
@@ -126,10 +148,13 @@ function Drains({ sessions }: { sessions: readonly Session[] }) {
   if (sessions.length === 0) return null;
   return (
     <div class="attention warning">
-      A drain will end or move {plural(sessions.length, 'session')}. Files are kept, but a session that moves leaves a temporary home behind unless that is saved.
+      A drain will end or move {plural(sessions.length, 'session')}. Files are kept, but a session that moves leaves a
+      temporary home behind unless that is saved.
       <ul>
         {sessions.slice(0, NAMED).map(({ name, drainDeadline }) => (
-          <li key={name}>Session <a href={to(['sessions', name])}>{name}</a> at <strong>{fullTime(drainDeadline!)}</strong></li>
+          <li key={name}>
+            Session <a href={to(['sessions', name])}>{name}</a> at <strong>{fullTime(drainDeadline!)}</strong>
+          </li>
         ))}
         {sessions.length > NAMED && <li>{sessions.length - NAMED} more</li>}
       </ul>
@@ -138,7 +163,12 @@ function Drains({ sessions }: { sessions: readonly Session[] }) {
 }
 
 function homeOf(session: Session) {
-  if (session.filesKeptUntil) return <strong><TimeLeft time={session.filesKeptUntil} /></strong>;
+  if (session.filesKeptUntil)
+    return (
+      <strong>
+        <TimeLeft time={session.filesKeptUntil} />
+      </strong>
+    );
   return session.home ?? <span class="muted">{hasEnded(session) ? '–' : 'temporary'}</span>;
 }
 

@@ -4,7 +4,7 @@ import { request, send } from '../api/client';
 import type { Home, Snapshot } from '../api/types';
 import { homePath } from '../state/homes';
 import { bytes } from '../text';
-import { Dialog, Field, Form, FormDialog, ask } from '../ui/dialog';
+import { ask, Dialog, Field, Form, FormDialog } from '../ui/dialog';
 import { download } from '../ui/download';
 import { Ago } from '../ui/show';
 import { SavedFiles } from './saved_files';
@@ -30,11 +30,13 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
   const revert = async (snapshot: string) => {
     const restart = home.session ? ` Session ${home.session} restarts.` : '';
     const text = `Home ${home.name} gets the files of snapshot ${snapshot}. Its current files become a new snapshot.${restart}`;
-    if (await ask('Revert this home?', text, 'Revert home')) await send('POST', homePath(home, '/revert'), { snapshot });
+    if (await ask('Revert this home?', text, 'Revert home'))
+      await send('POST', homePath(home, '/revert'), { snapshot });
   };
   const remove = async (snapshot: string) => {
     const text = `The files of snapshot ${snapshot} are lost for good.`;
-    if (await ask('Delete this snapshot?', text, 'Delete snapshot')) await send('DELETE', homePath(home, '/snapshots', { snapshot }));
+    if (await ask('Delete this snapshot?', text, 'Delete snapshot'))
+      await send('DELETE', homePath(home, '/snapshots', { snapshot }));
   };
   const fetchArchive = async (snapshot: string) => {
     let received = 0;
@@ -65,13 +67,16 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
       <Dialog title={`Files of ${home.name}@${browsing}`} onClose={onClose}>
         <SavedFiles home={home} snapshot={browsing} />
         <div class="actions">
-          <button type="button" onClick={() => setBrowsing('')}>Back to the history</button>
+          <button type="button" onClick={() => setBrowsing('')}>
+            Back to the history
+          </button>
         </div>
       </Dialog>
     );
   }
   if (copying) {
-    const copy = ({ name }: Record<string, string>) => send('POST', homePath(home, '/copy'), { name, snapshot: copying });
+    const copy = ({ name }: Record<string, string>) =>
+      send('POST', homePath(home, '/copy'), { name, snapshot: copying });
     return (
       <FormDialog title={`Copy ${home.name}@${copying}`} action="Copy home" submit={copy} onClose={onClose}>
         <Field label="Name of the new home" name="name" required />
@@ -80,20 +85,43 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
   }
   return (
     <Dialog title={`History of ${home.name}`} onClose={onClose}>
-      <p role="status">{status || home.transfer || (home.savedAt ? <>Last save: <Ago time={home.savedAt} /></> : 'This home has no save.')}</p>
-      {(error || home.saveError) && <p class="error" role="alert">{error || home.saveError}</p>}
-      <Form action="Take snapshot" submit={({ snapshot }) => send('POST', homePath(home, '/save'), { snapshot })} onCancel={onClose}>
+      <p role="status">
+        {status ||
+          home.transfer ||
+          (home.savedAt ? (
+            <>
+              Last save: <Ago time={home.savedAt} />
+            </>
+          ) : (
+            'This home has no save.'
+          ))}
+      </p>
+      {(error || home.saveError) && (
+        <p class="error" role="alert">
+          {error || home.saveError}
+        </p>
+      )}
+      <Form
+        action="Take snapshot"
+        submit={({ snapshot }) => send('POST', homePath(home, '/save'), { snapshot })}
+        onCancel={onClose}
+      >
         <Field label="Name of a new snapshot" name="snapshot" required />
       </Form>
       <ol>
         {saves.map(({ name, createdAt, bytes: size, exact, partial, atRisk }) => (
           <li key={name}>
-            <p><strong>{name}</strong>, {bytes(size)}, <Ago time={createdAt} />{!exact && '. Files changed during this save.'}</p>
+            <p>
+              <strong>{name}</strong>, {bytes(size)}, <Ago time={createdAt} />
+              {!exact && '. Files changed during this save.'}
+            </p>
             {partial && <p class="error">It lacks files that could not be saved.</p>}
             {atRisk && <p class="error">It may be damaged, or its store is offline.</p>}
             <div class="actions">
               {Object.entries(actions).map(([label, action]) => (
-                <button type="button" onClick={() => run(action(name))} aria-label={`${label} ${name}`}>{label}</button>
+                <button type="button" onClick={() => run(action(name))} aria-label={`${label} ${name}`}>
+                  {label}
+                </button>
               ))}
             </div>
           </li>

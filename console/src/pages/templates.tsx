@@ -4,13 +4,13 @@ import { ApiProblem, parse, request, send, stale } from '../api/client';
 import type { Template } from '../api/types';
 import { go, place, to } from '../router';
 import { templates } from '../state/live';
-import { TemplateIcon, categoryOf, findTemplate, matchesTemplate, resourcesOf, sizeOf, titleOf } from '../template';
+import { categoryOf, findTemplate, matchesTemplate, resourcesOf, sizeOf, TemplateIcon, titleOf } from '../template';
 import { plural, quantity } from '../text';
-import { Form, ask, attempt, tell } from '../ui/dialog';
+import { ask, attempt, Form, tell } from '../ui/dialog';
 import { Search } from '../ui/filters';
 import { Icon } from '../ui/icon';
 import { Ago, Heading } from '../ui/show';
-import { ICON, Table, type Column } from '../ui/table';
+import { type Column, ICON, Table } from '../ui/table';
 
 type Manifest = Template['manifest'];
 
@@ -39,8 +39,18 @@ const COLUMNS: Column<Template>[] = [
   },
   { title: 'Category', text: categoryOf, class: 'wide' },
   { title: 'Runs', text: ({ manifest }) => manifest.spec.baseImage || 'a process', class: 'wide' },
-  { title: 'Size', text: (template) => sizeOf(resourcesOf(template)), by: (template) => quantity(resourcesOf(template).memory), class: 'wide' },
-  { title: 'Changed', show: (template) => <Ago time={template.updatedAt} />, by: (template) => template.updatedAt, class: 'age' },
+  {
+    title: 'Size',
+    text: (template) => sizeOf(resourcesOf(template)),
+    by: (template) => quantity(resourcesOf(template).memory),
+    class: 'wide',
+  },
+  {
+    title: 'Changed',
+    show: (template) => <Ago time={template.updatedAt} />,
+    by: (template) => template.updatedAt,
+    class: 'age',
+  },
 ];
 
 export function Templates() {
@@ -57,7 +67,9 @@ export function Templates() {
     <>
       <Heading title="Templates" note={plural(shown.length, 'template')}>
         <Search label="Search templates" />
-        <a class="button primary" href={to(['templates'], { new: '' })}>New template</a>
+        <a class="button primary" href={to(['templates'], { new: '' })}>
+          New template
+        </a>
       </Heading>
       <Table
         label="Templates"
@@ -73,7 +85,8 @@ export function Templates() {
 
 export function TemplatePage({ name }: { name: string }) {
   const template = findTemplate(name);
-  if (!template) return <Heading title={name} note={templates.complete.value ? 'This template does not exist.' : 'Loading'} />;
+  if (!template)
+    return <Heading title={name} note={templates.complete.value ? 'This template does not exist.' : 'Loading'} />;
   const remove = async () => {
     const text = `Users can no longer start ${titleOf(template)}. Its sessions continue. If it is reserved, their owners can no longer open them.`;
     if (!(await ask('Delete this template?', text, 'Delete template'))) return;
@@ -82,9 +95,15 @@ export function TemplatePage({ name }: { name: string }) {
   return (
     <>
       <Heading title={name} note="Changes apply to new sessions." icon={<TemplateIcon name={name} size="large" />}>
-        <a class="button" href={to(['new'], { template: name })}>New session</a>
-        <a class="button" href={to(['sessions'], { q: name })}>Its sessions</a>
-        <button type="button" onClick={remove}>Delete</button>
+        <a class="button" href={to(['new'], { template: name })}>
+          New session
+        </a>
+        <a class="button" href={to(['sessions'], { q: name })}>
+          Its sessions
+        </a>
+        <button type="button" onClick={remove}>
+          Delete
+        </button>
       </Heading>
       <Editor name={name} />
     </>
@@ -120,7 +139,9 @@ function Editor({ name }: { name?: string }) {
     const call = base ? { method: 'PUT', body, headers: { 'if-match': base.etag } } : { method: 'POST', body };
     const response = await request(path, call).catch((error) => {
       const isStale = error instanceof ApiProblem && error.problem.status === 412;
-      throw isStale ? new Error('The template has changed since you opened it. Copy your text, and load the page again.') : error;
+      throw isStale
+        ? new Error('The template has changed since you opened it. Copy your text, and load the page again.')
+        : error;
     });
     const answer = await parse<Template>(response);
     setWarnings(answer.warnings ?? []);
@@ -136,10 +157,23 @@ function Editor({ name }: { name?: string }) {
   };
   return (
     <div class="panel form">
-      <Form action="Save template" submit={submit} more={<button type="submit" name="check" value="yes">Check</button>}>
+      <Form
+        action="Save template"
+        submit={submit}
+        more={
+          <button type="submit" name="check" value="yes">
+            Check
+          </button>
+        }
+      >
         <label class="field">
           Manifest
-          <textarea rows={20} spellcheck={false} value={text} onInput={(event) => (setText(event.currentTarget.value), setWarnings(null))} />
+          <textarea
+            rows={20}
+            spellcheck={false}
+            value={text}
+            onInput={(event) => (setText(event.currentTarget.value), setWarnings(null))}
+          />
         </label>
         <div class="actions">
           {icon && <Icon name="?" url={icon} />}
@@ -147,12 +181,20 @@ function Editor({ name }: { name?: string }) {
             Choose an icon
             <input type="file" accept="image/*" onChange={(event) => choose(event.currentTarget.files?.[0])} />
           </label>
-          {icon && <button type="button" class="quiet" onClick={() => setIcon(undefined)}>Remove the icon</button>}
+          {icon && (
+            <button type="button" class="quiet" onClick={() => setIcon(undefined)}>
+              Remove the icon
+            </button>
+          )}
         </div>
         {warnings && (
           <div class={warnings.length ? 'attention warning' : 'attention calm'} role="status">
             {warnings.length ? <h2>{plural(warnings.length, 'warning')}</h2> : 'The manifest is valid.'}
-            <ul>{warnings.map((warning) => <li>{warning}</li>)}</ul>
+            <ul>
+              {warnings.map((warning) => (
+                <li>{warning}</li>
+              ))}
+            </ul>
           </div>
         )}
       </Form>
@@ -166,6 +208,7 @@ export async function manifestOf(text: string, icon?: string | null): Promise<Ma
   if (others.length) throw new Error('Enter one template. To add several, run "regent template apply -f FILE".');
   if (first?.errors[0]) throw new Error(first.errors[0].message.split(/:?\n/)[0]);
   const manifest = first?.toJS() as Manifest | undefined;
-  if (!manifest?.spec || typeof manifest.spec !== 'object') throw new Error('A manifest needs the keys "metadata" and "spec".');
+  if (!manifest?.spec || typeof manifest.spec !== 'object')
+    throw new Error('A manifest needs the keys "metadata" and "spec".');
   return icon ? { ...manifest, spec: { ...manifest.spec, icon } } : manifest;
 }

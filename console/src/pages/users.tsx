@@ -5,10 +5,10 @@ import type { User } from '../api/types';
 import { users } from '../state/live';
 import { user as self } from '../state/login';
 import { bytes, cores, plural, quantity } from '../text';
-import { Field, FormDialog, ask, attempt, tell } from '../ui/dialog';
-import { Search, matchesSearch } from '../ui/filters';
+import { ask, attempt, Field, FormDialog, tell } from '../ui/dialog';
+import { matchesSearch, Search } from '../ui/filters';
 import { Facts, Heading, Usage } from '../ui/show';
-import { Table, type Column } from '../ui/table';
+import { type Column, Table } from '../ui/table';
 import { Tokens } from '../ui/tokens';
 
 export function Users() {
@@ -16,7 +16,11 @@ export function Users() {
   const [editing, setEditing] = useState<User | null>(null);
   const columns: Column<User>[] = [
     // People can often choose their display name, so it never stands alone.
-    { title: 'User', text: ({ username, displayName }) => [username, displayName === username ? '' : displayName], class: 'name' },
+    {
+      title: 'User',
+      text: ({ username, displayName }) => [username, displayName === username ? '' : displayName],
+      class: 'name',
+    },
     { title: 'Role', text: (user) => [user.role, user.maxRole && 'limited'] },
     { title: 'Provider, groups', text: (user) => [user.provider ?? 'local', user.groups?.join(', ')], class: 'wide' },
     {
@@ -27,13 +31,22 @@ export function Users() {
     },
     {
       title: 'CPU',
-      show: (user) => <Usage label="CPU" used={quantity(user.used.cpu)} total={quantity(user.quota.cpu) || null} format={cores} />,
+      show: (user) => (
+        <Usage label="CPU" used={quantity(user.used.cpu)} total={quantity(user.quota.cpu) || null} format={cores} />
+      ),
       by: (user) => quantity(user.used.cpu),
       class: 'wide',
     },
     {
       title: 'Memory',
-      show: (user) => <Usage label="Memory" used={quantity(user.used.memory)} total={quantity(user.quota.memory) || null} format={bytes} />,
+      show: (user) => (
+        <Usage
+          label="Memory"
+          used={quantity(user.used.memory)}
+          total={quantity(user.quota.memory) || null}
+          format={bytes}
+        />
+      ),
       by: (user) => quantity(user.used.memory),
       class: 'wide amount',
     },
@@ -41,8 +54,13 @@ export function Users() {
       title: 'Disk',
       // Only a list has the sum; an event does not.
       show: ({ used, quota }) =>
-        used.disk ? <Usage label="Disk" used={quantity(used.disk)} total={quantity(quota.disk)} format={bytes} />
-        : quota.disk ? `limit ${bytes(quantity(quota.disk))}` : 'no limit',
+        used.disk ? (
+          <Usage label="Disk" used={quantity(used.disk)} total={quantity(quota.disk)} format={bytes} />
+        ) : quota.disk ? (
+          `limit ${bytes(quantity(quota.disk))}`
+        ) : (
+          'no limit'
+        ),
       by: (user) => quantity(user.used.disk),
       class: 'wide',
     },
@@ -50,23 +68,37 @@ export function Users() {
       title: 'Actions',
       show: (user) => (
         <>
-          <button type="button" onClick={() => setEditing(user)} aria-label={`Edit ${user.username}`}>Edit</button>
+          <button type="button" onClick={() => setEditing(user)} aria-label={`Edit ${user.username}`}>
+            Edit
+          </button>
           {user.username !== self.value?.username && (
-            <button type="button" onClick={() => remove(user)} aria-label={`Delete ${user.username}`}>Delete</button>
+            <button type="button" onClick={() => remove(user)} aria-label={`Delete ${user.username}`}>
+              Delete
+            </button>
           )}
         </>
       ),
       class: 'buttons pair',
     },
   ];
-  const shown = users.all.value.filter((user) => matchesSearch(user.username, user.role, user.displayName ?? '', user.provider ?? '', ...(user.groups ?? [])));
+  const shown = users.all.value.filter((user) =>
+    matchesSearch(user.username, user.role, user.displayName ?? '', user.provider ?? '', ...(user.groups ?? [])),
+  );
   return (
     <>
       <Heading title="Users" note={plural(shown.length, 'user')}>
         <Search label="Search users" />
-        <button type="button" class="primary" onClick={() => setCreating(true)}>Add user</button>
+        <button type="button" class="primary" onClick={() => setCreating(true)}>
+          Add user
+        </button>
       </Heading>
-      <Table label="Users" records={shown} columns={columns} keyOf={(user) => user.username} empty={users.complete.value ? 'No user matches.' : 'Loading'} />
+      <Table
+        label="Users"
+        records={shown}
+        columns={columns}
+        keyOf={(user) => user.username}
+        empty={users.complete.value ? 'No user matches.' : 'Loading'}
+      />
       <Tokens />
       {creating && <CreateUser onClose={() => setCreating(false)} />}
       {editing && <EditUser user={editing} onClose={() => setEditing(null)} />}
@@ -76,7 +108,8 @@ export function Users() {
 
 async function remove(user: User): Promise<void> {
   const text = `User ${user.username} is deleted, with all tokens. ${plural(user.used.sessions, 'session')} will be ended. Homes are kept for 30 days.`;
-  if (await ask('Delete this user?', text, 'Delete user')) await attempt(() => send('DELETE', `/users/${user.username}`));
+  if (await ask('Delete this user?', text, 'Delete user'))
+    await attempt(() => send('DELETE', `/users/${user.username}`));
 }
 
 function CreateUser({ onClose }: { onClose: () => void }) {
@@ -85,7 +118,14 @@ function CreateUser({ onClose }: { onClose: () => void }) {
   return (
     <FormDialog title="Add a user" action="Add user" submit={submit} onClose={onClose}>
       <Field label="User name" name="username" required />
-      <Field label="Password" name="password" type="password" required hint="8 characters or more" autocomplete="new-password" />
+      <Field
+        label="Password"
+        name="password"
+        type="password"
+        required
+        hint="8 characters or more"
+        autocomplete="new-password"
+      />
       <Field label="Role" name="role" options={['user', 'operator', 'admin']} />
       <QuotaFields />
     </FormDialog>
@@ -101,10 +141,22 @@ function EditUser({ user, onClose }: { user: User; onClose: () => void }) {
   const isSelf = user.username === self.value?.username;
   return (
     <FormDialog title={`Edit ${user.username}`} action="Save" submit={submit} onClose={onClose}>
-      <Facts facts={[['Provider', user.provider ?? 'local'], ['Subject', user.subject], ['Groups', user.groups?.join(', ')]]} />
+      <Facts
+        facts={[
+          ['Provider', user.provider ?? 'local'],
+          ['Subject', user.subject],
+          ['Groups', user.groups?.join(', ')],
+        ]}
+      />
       <QuotaFields user={user} />
       {!isSelf && !user.provider && (
-        <Field label="New password" name="password" type="password" placeholder="unchanged" autocomplete="new-password" />
+        <Field
+          label="New password"
+          name="password"
+          type="password"
+          placeholder="unchanged"
+          autocomplete="new-password"
+        />
       )}
     </FormDialog>
   );
@@ -115,7 +167,13 @@ function QuotaFields({ user }: { user?: User }) {
     <fieldset>
       <legend>Quota for all sessions together</legend>
       <div class="columns">
-        <Field label="Sessions" name="sessions" type="number" placeholder="default" value={`${user?.quota.sessions ?? ''}`} />
+        <Field
+          label="Sessions"
+          name="sessions"
+          type="number"
+          placeholder="default"
+          value={`${user?.quota.sessions ?? ''}`}
+        />
         <Field label="CPU" name="cpu" placeholder="no limit" value={`${user?.quota.cpu ?? ''}`} />
         <Field label="Memory" name="memory" placeholder="no limit" value={`${user?.quota.memory ?? ''}`} />
         <Field label="Disk" name="disk" placeholder="no limit" value={`${user?.quota.disk ?? ''}`} />
@@ -126,5 +184,11 @@ function QuotaFields({ user }: { user?: User }) {
 }
 
 function quotaOf({ sessions, cpu, memory, disk, gpu }: Record<string, string>) {
-  return { ...(sessions && { sessions: Number(sessions) }), ...(cpu && { cpu }), ...(memory && { memory }), ...(disk && { disk }), ...(gpu && { gpu: Number(gpu) }) };
+  return {
+    ...(sessions && { sessions: Number(sessions) }),
+    ...(cpu && { cpu }),
+    ...(memory && { memory }),
+    ...(disk && { disk }),
+    ...(gpu && { gpu: Number(gpu) }),
+  };
 }

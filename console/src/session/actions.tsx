@@ -5,8 +5,8 @@ import type { Session, Template } from '../api/types';
 import { go, to } from '../router';
 import { isOperator, user } from '../state/login';
 import { offlineAgents } from '../state/offline';
-import { SizeField, findTemplate } from '../template';
-import { FormDialog, ask, attempt } from '../ui/dialog';
+import { findTemplate, SizeField } from '../template';
+import { ask, attempt, FormDialog } from '../ui/dialog';
 import { stateOf } from './status';
 
 export type Port = NonNullable<Template['manifest']['spec']['ports']>[number];
@@ -123,7 +123,11 @@ function ContinueFromSave({ session }: { session: Session }) {
   useEffect(() => {
     const stop = new AbortController();
     setSavedAt(null);
-    if (isWaiting) read<Session>(`/sessions/${session.name}`, stop.signal).then((current) => setSavedAt(current.savedAt), () => {});
+    if (isWaiting)
+      read<Session>(`/sessions/${session.name}`, stop.signal).then(
+        (current) => setSavedAt(current.savedAt),
+        () => {},
+      );
     return () => stop.abort();
   }, [session.id, isWaiting]);
   if (!isWaiting || !savedAt) return null;
@@ -138,13 +142,19 @@ function Update({ session }: { session: Session }) {
   const [isOpen, setOpen] = useState(false);
   const template = findTemplate(session.template);
   if (!template) return null;
-  const submit = ({ size }: Record<string, string>) => send('POST', path(session, 'restart'), { update: true, ...(size && { size }) });
+  const submit = ({ size }: Record<string, string>) =>
+    send('POST', path(session, 'restart'), { update: true, ...(size && { size }) });
   return (
     <>
-      <button type="button" onClick={() => setOpen(true)} aria-label={`Update ${session.name}`}>Update</button>
+      <button type="button" onClick={() => setOpen(true)} aria-label={`Update ${session.name}`}>
+        Update
+      </button>
       {isOpen && (
         <FormDialog title="Update this session?" action="Update session" submit={submit} onClose={() => setOpen(false)}>
-          <p>This ends the program of session {session.name} and starts it with the current template. Its address and home directory are kept.</p>
+          <p>
+            This ends the program of session {session.name} and starts it with the current template. Its address and
+            home directory are kept.
+          </p>
           <SizeField template={template} placeholder="unchanged" />
         </FormDialog>
       )}
@@ -171,33 +181,50 @@ export function SessionButtons({ session, inRow }: { session: Session; inRow?: b
   const [main] = portsOf(session);
   const isReachable = main && !hasEnded(session) && state !== 'terminating' && state !== 'unreachable';
   const opener = isReachable && (isPage(main) || desktopPort(session) === 0) && (
-    <button type="button" class="primary" onClick={() => open(session)} aria-label={`Open ${session.name}`}>Open</button>
+    <button type="button" class="primary" onClick={() => open(session)} aria-label={`Open ${session.name}`}>
+      Open
+    </button>
   );
   if (isGuest(session)) return <>{opener}</>;
   return (
     <>
       {opener}
       {isReachable && !opener && inRow && (
-        <button type="button" class="primary" onClick={() => go(to(['sessions', session.name]))} aria-label={`Connect to ${session.name}`}>
+        <button
+          type="button"
+          class="primary"
+          onClick={() => go(to(['sessions', session.name]))}
+          aria-label={`Connect to ${session.name}`}
+        >
           Connect
         </button>
       )}
       {!inRow && <ContinueFromSave session={session} />}
       {canHibernate(session) && (
-        <button type="button" onClick={() => hibernate(session)} aria-label={`Hibernate ${session.name}`}>Hibernate</button>
+        <button type="button" onClick={() => hibernate(session)} aria-label={`Hibernate ${session.name}`}>
+          Hibernate
+        </button>
       )}
       {state === 'hibernated' && (
-        <button type="button" onClick={() => wake(session)} aria-label={`Wake ${session.name}`}>Wake</button>
+        <button type="button" onClick={() => wake(session)} aria-label={`Wake ${session.name}`}>
+          Wake
+        </button>
       )}
       {canRestart(session) && (!inRow || hasEnded(session)) && (
-        <button type="button" onClick={() => restart(session)} aria-label={`Restart ${session.name}`}>Restart</button>
+        <button type="button" onClick={() => restart(session)} aria-label={`Restart ${session.name}`}>
+          Restart
+        </button>
       )}
       {canRestart(session) && !inRow && <Update session={session} />}
       {canRestart(session) && !inRow && hasEnded(session) && (
-        <button type="button" class="quiet" onClick={() => restartEmpty(session)}>Restart with an empty home</button>
+        <button type="button" class="quiet" onClick={() => restartEmpty(session)}>
+          Restart with an empty home
+        </button>
       )}
       {canDelete(session) && (
-        <button type="button" onClick={() => remove(session)} aria-label={`Delete ${session.name}`}>Delete</button>
+        <button type="button" onClick={() => remove(session)} aria-label={`Delete ${session.name}`}>
+          Delete
+        </button>
       )}
     </>
   );

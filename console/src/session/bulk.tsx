@@ -23,8 +23,20 @@ interface Action {
 const ACTIONS: Action[] = [
   { name: 'Hibernate', method: 'PUT', path: '/hibernate', applies: canHibernate },
   { name: 'Wake', method: 'PUT', path: '/wake', applies: (session) => session.state === 'hibernated' },
-  { name: 'Restart', method: 'POST', path: '/restart', applies: canRestart, effect: 'Addresses and home directories are kept.' },
-  { name: 'Delete', method: 'DELETE', path: '', applies: canDelete, effect: 'Temporary homes are deleted, with all files. Persistent homes are kept.' },
+  {
+    name: 'Restart',
+    method: 'POST',
+    path: '/restart',
+    applies: canRestart,
+    effect: 'Addresses and home directories are kept.',
+  },
+  {
+    name: 'Delete',
+    method: 'DELETE',
+    path: '',
+    applies: canDelete,
+    effect: 'Temporary homes are deleted, with all files. Persistent homes are kept.',
+  },
 ];
 
 /** Each button applies to those of the sessions whose state allows it. Sessions for which it fails stay selected. */
@@ -48,16 +60,25 @@ export function BulkActions({ sessions, select }: { sessions: readonly Session[]
     await Promise.all(Array.from({ length: PARALLEL }, work));
     setBusy(false);
     select([...failures.keys()]);
-    if (failures.size) tell(`${action.name} failed for ${plural(failures.size, 'session')}. ${[...failures.values()][0]}`, true);
+    if (failures.size)
+      tell(`${action.name} failed for ${plural(failures.size, 'session')}. ${[...failures.values()][0]}`, true);
   };
   return (
     <div class="bulk actions" role="group" aria-label="Selected sessions">
       <strong>{sessions.length.toLocaleString('en')} selected</strong>
       {ACTIONS.map((action) => {
         const names = sessions.filter(action.applies).map((session) => session.name);
-        return names.length > 0 && <button type="button" disabled={busy} onClick={() => run(action, names)}>{action.name}</button>;
+        return (
+          names.length > 0 && (
+            <button type="button" disabled={busy} onClick={() => run(action, names)}>
+              {action.name}
+            </button>
+          )
+        );
       })}
-      <button type="button" class="quiet" aria-label="Clear the selection" onClick={() => select([])}>×</button>
+      <button type="button" class="quiet" aria-label="Clear the selection" onClick={() => select([])}>
+        ×
+      </button>
     </div>
   );
 }

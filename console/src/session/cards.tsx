@@ -30,27 +30,49 @@ export function SharedSessions() {
     const path = stale(`/sessions?shared=true&live=true&limit=${MAX_SHARED}`);
     return poll<{ sessions: Session[] }>(path, SHARED_INTERVAL_MS, (body) => setShared(body.sessions));
   }, []);
-  const more = <button type="button" class="link" onClick={() => setCount(MAX_SHARED)}>Show all</button>;
+  const more = (
+    <button type="button" class="link" onClick={() => setCount(MAX_SHARED)}>
+      Show all
+    </button>
+  );
   return <Cards title="Shared with you" sessions={shared} count={count} more={more} />;
 }
 
-function Cards({ title, sessions, count, more }: { title: string; sessions: Session[]; count: number; more: ComponentChildren }) {
+function Cards({
+  title,
+  sessions,
+  count,
+  more,
+}: {
+  title: string;
+  sessions: Session[];
+  count: number;
+  more: ComponentChildren;
+}) {
   if (sessions.length === 0) return null;
   return (
     <section class="own" aria-label={title}>
-      <h2>{title} {sessions.length > count && more}</h2>
+      <h2>
+        {title} {sessions.length > count && more}
+      </h2>
       <ul class="cards">
-        {sessions.toSorted((a, b) => rankOf(a) - rankOf(b)).slice(0, count).map((session) => (
-          <li key={session.name}>
-            <a href={to(['sessions', session.name])} title={session.name}>
-              <TemplateIcon name={session.template} />
-              <div>
-                <strong>{session.name}</strong>
-                <small><State value={stateOf(session)} />{session.user !== user.value?.username && `, of ${session.user}`}</small>
-              </div>
-            </a>
-          </li>
-        ))}
+        {sessions
+          .toSorted((a, b) => rankOf(a) - rankOf(b))
+          .slice(0, count)
+          .map((session) => (
+            <li key={session.name}>
+              <a href={to(['sessions', session.name])} title={session.name}>
+                <TemplateIcon name={session.template} />
+                <div>
+                  <strong>{session.name}</strong>
+                  <small>
+                    <State value={stateOf(session)} />
+                    {session.user !== user.value?.username && `, of ${session.user}`}
+                  </small>
+                </div>
+              </a>
+            </li>
+          ))}
       </ul>
     </section>
   );

@@ -24,7 +24,9 @@ export function Desktop({ session, port }: { session: string; port: number }) {
     <section class="desktop" aria-label="Desktop">
       <header>
         <span role="status">{status}</span>
-        <button type="button" onClick={() => area.current?.requestFullscreen()}>Full screen</button>
+        <button type="button" onClick={() => area.current?.requestFullscreen()}>
+          Full screen
+        </button>
       </header>
       {login && (
         <Form action="Connect" submit={submit}>

@@ -7,9 +7,9 @@ import { isOperator } from '../state/login';
 import { findTemplate, sizeOf, titleOf } from '../template';
 import { bytes, cores, quantity } from '../text';
 import { Chart } from '../ui/chart';
-import { Field, Form, attempt } from '../ui/dialog';
+import { attempt, Field, Form } from '../ui/dialog';
 import { Ago, Copy, Facts, Panel } from '../ui/show';
-import { hasEnded, isGuest, isPage, isTcp, open, portsOf, type Port } from './actions';
+import { hasEnded, isGuest, isPage, isTcp, open, type Port, portsOf } from './actions';
 import { exitText } from './status';
 
 const USAGE_INTERVAL_MS = 2_000;
@@ -34,7 +34,9 @@ export function Details({ session, more }: { session: Session; more: Session | n
     <>
       {more?.lastOutput && (
         <Panel title="Last output">
-          <pre class="output" tabIndex={0}>{more.lastOutput}</pre>
+          <pre class="output" tabIndex={0}>
+            {more.lastOutput}
+          </pre>
         </Panel>
       )}
       {isOwner && session.programRuns && <Charts session={session} />}
@@ -43,7 +45,9 @@ export function Details({ session, more }: { session: Session; more: Session | n
           {isLive && ports.length > 0 && (
             <Panel title="Ports">
               <ul class="rows">
-                {ports.map((port, n) => <PortRow session={session} port={port} address={n === 0 ? more?.status.url : null} />)}
+                {ports.map((port, n) => (
+                  <PortRow session={session} port={port} address={n === 0 ? more?.status.url : null} />
+                ))}
               </ul>
             </Panel>
           )}
@@ -62,7 +66,9 @@ export function Details({ session, more }: { session: Session; more: Session | n
       {isOperator.value && (
         <details>
           <summary>Program and report of the agent</summary>
-          <pre class="panel output" tabIndex={0}>{JSON.stringify({ program: more?.program, agent: session.metadata }, null, 2)}</pre>
+          <pre class="panel output" tabIndex={0}>
+            {JSON.stringify({ program: more?.program, agent: session.metadata }, null, 2)}
+          </pre>
         </details>
       )}
     </>
@@ -79,15 +85,26 @@ function Charts({ session }: { session: Session }) {
     };
     return poll(stale(`/sessions/${session.name}/usage`), USAGE_INTERVAL_MS, add, (error) => setError(error.message));
   }, [session.name]);
-  const points = (value: (usage: SessionUsage) => number) => samples.map((sample) => ({ time: sample.time, value: value(sample) }));
+  const points = (value: (usage: SessionUsage) => number) =>
+    samples.map((sample) => ({ time: sample.time, value: value(sample) }));
   const { cpu, memory, disk } = session.resources;
   if (error) return <p class="attention warning">CPU and memory cannot be measured: {error}</p>;
   return (
     <section class="history" aria-label="Measured use">
-      <Chart title="CPU cores" points={points((usage) => usage.cpuMillis / 1000)} format={cores} limit={quantity(cpu)} />
+      <Chart
+        title="CPU cores"
+        points={points((usage) => usage.cpuMillis / 1000)}
+        format={cores}
+        limit={quantity(cpu)}
+      />
       <Chart title="Memory" points={points((usage) => usage.memoryBytes)} format={bytes} limit={quantity(memory)} />
       {samples.some((sample) => sample.diskBytes != null) && (
-        <Chart title="Disk" points={points((usage) => usage.diskBytes ?? 0)} format={bytes} limit={quantity(disk) || undefined} />
+        <Chart
+          title="Disk"
+          points={points((usage) => usage.diskBytes ?? 0)}
+          format={bytes}
+          limit={quantity(disk) || undefined}
+        />
       )}
       <Chart title="Processes" points={points((usage) => usage.processes)} />
     </section>
@@ -101,9 +118,21 @@ function PortRow({ session, port, address }: { session: Session; port: Port; add
   const forward = `regent session port-forward ${session.name} ${local === number ? '' : `${local}:`}${number}`;
   return (
     <li>
-      <span><strong>{port.name || 'Port'}</strong> <span class="muted">{number}, {isTcp(port) ? (port.appProtocol ?? 'http') : port.protocol}</span></span>
+      <span>
+        <strong>{port.name || 'Port'}</strong>{' '}
+        <span class="muted">
+          {number}, {isTcp(port) ? (port.appProtocol ?? 'http') : port.protocol}
+        </span>
+      </span>
       {isPage(port) && (
-        <button type="button" class="link" onClick={() => open(session, port)} aria-label={`New tab for port ${number}`}>New tab</button>
+        <button
+          type="button"
+          class="link"
+          onClick={() => open(session, port)}
+          aria-label={`New tab for port ${number}`}
+        >
+          New tab
+        </button>
       )}
       {address && <Copy text={address} />}
       {!isTcp(port) && <small>Only TCP ports open through Regent.</small>}
@@ -144,12 +173,20 @@ function About({ session, more }: { session: Session; more: Session | null }) {
           ['Agent', agent && (isOperator.value ? <a href={to(['agents', agent])}>{agent}</a> : agent)],
           ['Home', session.home ? <Home session={session} name={session.home} /> : unnamedHome],
           ['Files saved', current?.saveStatus ?? (current?.savedAt && <Ago time={current.savedAt} />)],
-          ['Shared folders', session.folders?.map(({ name, writable }) => `${name} (${writable ? 'writable' : 'read-only'}, not saved)`).join(', ')],
+          [
+            'Shared folders',
+            session.folders
+              ?.map(({ name, writable }) => `${name} (${writable ? 'writable' : 'read-only'}, not saved)`)
+              .join(', '),
+          ],
           ['Hibernates', session.idleTimeout ? `when unused for ${session.idleTimeout}` : 'on request'],
           ['Stops', session.stopAfter && `when paused for ${session.stopAfter}`],
           ['Ends after', session.maxSessionDuration ?? 'never'],
           ['Restarts', `${session.restarts ?? 0} (policy: ${session.restart})`],
-          ['If its machine is lost', session.exclusive ? 'replace, and never run twice (exclusive)' : session.onHostLost],
+          [
+            'If its machine is lost',
+            session.exclusive ? 'replace, and never run twice (exclusive)' : session.onHostLost,
+          ],
           ['Image', more?.program?.image],
           ['Tags', session.tags.join(', ')],
         ]}
@@ -171,7 +208,11 @@ function Timeline({ session }: { session: Session }) {
   return (
     <Panel title="Timeline">
       <ol class="timeline" tabIndex={0} aria-label="Events, newest first">
-        {entries.toReversed().map(({ time, text }) => <li><Ago time={time} /> <span>{text}</span></li>)}
+        {entries.toReversed().map(({ time, text }) => (
+          <li>
+            <Ago time={time} /> <span>{text}</span>
+          </li>
+        ))}
       </ol>
     </Panel>
   );
@@ -182,20 +223,33 @@ function Sharing({ session }: { session: Session }) {
   const [round, setRound] = useState(0);
   const { users = [], groups = [] } = session.sharedWith ?? {};
   const guests = [...users.map((name) => ['user', name] as const), ...groups.map((name) => ['group', name] as const)];
-  const change = (action: string, kind: string, name?: string) => send('POST', `/sessions/${session.name}/${action}`, { [kind]: name });
+  const change = (action: string, kind: string, name?: string) =>
+    send('POST', `/sessions/${session.name}/${action}`, { [kind]: name });
   return (
     <Panel title="Sharing">
       <ul class="rows">
         {guests.map(([kind, name]) => (
           <li key={`${kind} ${name}`}>
-            <span><strong>{name}</strong> <span class="muted">{kind}</span></span>
-            <button type="button" class="link" onClick={() => attempt(() => change('unshare', kind, name))} aria-label={`Remove ${kind} ${name}`}>
+            <span>
+              <strong>{name}</strong> <span class="muted">{kind}</span>
+            </span>
+            <button
+              type="button"
+              class="link"
+              onClick={() => attempt(() => change('unshare', kind, name))}
+              aria-label={`Remove ${kind} ${name}`}
+            >
               Remove
             </button>
           </li>
         ))}
         <li>
-          <Form key={round} action="Share" submit={({ kind, guest }) => change('share', kind!, guest)} onDone={() => setRound(round + 1)}>
+          <Form
+            key={round}
+            action="Share"
+            submit={({ kind, guest }) => change('share', kind!, guest)}
+            onDone={() => setRound(round + 1)}
+          >
             <small>Guests can do everything that the pages of this session offer. Send them its address.</small>
             <div class="columns">
               <Field label="Share with" name="kind" options={['user', 'group']} />

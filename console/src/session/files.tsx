@@ -6,7 +6,7 @@ import { bytes, visible } from '../text';
 import { attempt, tell } from '../ui/dialog';
 import { download as save } from '../ui/download';
 import { Ago } from '../ui/show';
-import { Table, type Column } from '../ui/table';
+import { type Column, Table } from '../ui/table';
 import { runReadOnly } from './exec';
 import { pack, receive, unpack } from './tar';
 
@@ -84,7 +84,9 @@ export function Files({ session, shown }: { session: Session; shown: boolean }) 
       title: 'Name',
       show: (entry) =>
         entry.isFolder ? (
-          <button type="button" class="link" onClick={() => list(below(entry.name))}>{visible(entry.name)}/</button>
+          <button type="button" class="link" onClick={() => list(below(entry.name))}>
+            {visible(entry.name)}/
+          </button>
         ) : (
           visible(entry.name)
         ),
@@ -92,12 +94,24 @@ export function Files({ session, shown }: { session: Session; shown: boolean }) 
       text: (entry) => `${visible(entry.name)}${entry.isFolder ? '/' : ''}`,
       class: 'name',
     },
-    { title: 'Size', show: (entry) => (entry.isFolder ? '' : bytes(entry.size)), by: (entry) => entry.size, class: 'short' },
-    { title: 'Changed', show: (entry) => <Ago time={entry.changed} />, by: (entry) => entry.changed ?? '', class: 'wide' },
+    {
+      title: 'Size',
+      show: (entry) => (entry.isFolder ? '' : bytes(entry.size)),
+      by: (entry) => entry.size,
+      class: 'short',
+    },
+    {
+      title: 'Changed',
+      show: (entry) => <Ago time={entry.changed} />,
+      by: (entry) => entry.changed ?? '',
+      class: 'wide',
+    },
     {
       title: 'Actions',
       show: (entry) => (
-        <button type="button" onClick={() => download(entry)} aria-label={`Download ${visible(entry.name)}`}>Download</button>
+        <button type="button" onClick={() => download(entry)} aria-label={`Download ${visible(entry.name)}`}>
+          Download
+        </button>
       ),
       class: 'buttons',
     },
@@ -106,7 +120,9 @@ export function Files({ session, shown }: { session: Session; shown: boolean }) 
     <section class="files" aria-label="Files">
       <header>
         <Path folder={folder} home={home} open={list} />
-        <button type="button" class="quiet" onClick={() => list(folder === '/' ? '' : '/')}>{folder === '/' ? 'Home' : 'Top folder'}</button>
+        <button type="button" class="quiet" onClick={() => list(folder === '/' ? '' : '/')}>
+          {folder === '/' ? 'Home' : 'Top folder'}
+        </button>
         <label class="button">
           Upload files
           <input type="file" multiple onChange={(event) => upload(event.currentTarget.files)} />
@@ -123,7 +139,9 @@ export function Path({ folder, home, open }: { folder: string; home: string; ope
   const parts = folder.slice(base.length).split('/').filter(Boolean);
   return (
     <nav class="path" aria-label="Folder">
-      <button type="button" class="link" onClick={() => open(base || '/')}>{base && '~'}/</button>
+      <button type="button" class="link" onClick={() => open(base || '/')}>
+        {base && '~'}/
+      </button>
       {parts.map((part, n) => (
         <button type="button" class="link" onClick={() => open(`${base}/${parts.slice(0, n + 1).join('/')}`)}>
           {visible(part)}/

@@ -92,7 +92,9 @@ export function Log({ session }: { session: string }) {
         <span role="status">{status}</span>
       </header>
       <div class="output" ref={area} onScroll={scrolled} tabIndex={0} role="log" aria-label="Lines" aria-live="off">
-        {blocks.map((block) => <Block key={block[0]!.n} lines={block} filter={filter} times={times} />)}
+        {blocks.map((block) => (
+          <Block key={block[0]!.n} lines={block} filter={filter} times={times} />
+        ))}
       </div>
     </section>
   );

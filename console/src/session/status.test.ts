@@ -18,7 +18,10 @@ test('the status of the agent overrides that in the session', () => {
 test('an ended session offers actions until it is deleted', () => {
   for (const state of ['terminated', 'failed', 'lost']) {
     for (const deleted of [false, true]) {
-      expect([canRestart(session(state, { deleted })), canDelete(session(state, { deleted }))]).toEqual([!deleted, !deleted]);
+      expect([canRestart(session(state, { deleted })), canDelete(session(state, { deleted }))]).toEqual([
+        !deleted,
+        !deleted,
+      ]);
     }
   }
   expect([canRestart(session('starting')), canDelete(session('terminating'))]).toEqual([false, false]);
@@ -37,5 +40,12 @@ test('the earliest deadline of a drain comes first', () => {
 
 test('an exit names its cause', () => {
   const exits = [{ code: 0 }, { signal: 9 }, { outOfMemory: true }, { unhealthy: true }, {}, null] as Session['exit'][];
-  expect(exits.map(exitText)).toEqual(['code 0', 'signal 9', 'out of memory', 'failed its health check', 'unknown', '']);
+  expect(exits.map(exitText)).toEqual([
+    'code 0',
+    'signal 9',
+    'out of memory',
+    'failed its health check',
+    'unknown',
+    '',
+  ]);
 });

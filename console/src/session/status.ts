@@ -38,7 +38,9 @@ export function rankOf(session: Session): number {
 
 /** Returns the sessions that a drain will end or move, the earliest first. */
 export function drainedOf(sessions: readonly Session[]): Session[] {
-  return sessions.filter((session) => session.drainDeadline).sort((a, b) => Date.parse(a.drainDeadline!) - Date.parse(b.drainDeadline!));
+  return sessions
+    .filter((session) => session.drainDeadline)
+    .sort((a, b) => Date.parse(a.drainDeadline!) - Date.parse(b.drainDeadline!));
 }
 
 export function exitText(exit: Session['exit']): string {

@@ -77,7 +77,12 @@ function header(name: Uint8Array, size: number, type: string): Uint8Array<ArrayB
   write('0000000\0', 108);
   write('0000000\0', 116);
   write(`${size.toString(8).padStart(11, '0')}\0`, 124);
-  write(`${Math.floor(Date.now() / 1000).toString(8).padStart(11, '0')}\0`, 136);
+  write(
+    `${Math.floor(Date.now() / 1000)
+      .toString(8)
+      .padStart(11, '0')}\0`,
+    136,
+  );
   write(type, 156);
   write('ustar\u000000', 257);
   write(`${checksum(bytes).toString(8).padStart(6, '0')}\0 `, 148);

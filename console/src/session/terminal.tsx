@@ -1,8 +1,8 @@
 // A terminal in a session. xterm.js is loaded when it is first used.
 import { useEffect, useRef, useState } from 'preact/hooks';
 import type { Session } from '../api/types';
-import { Execution, type ExitStatus } from './exec';
 import { wake } from './actions';
+import { Execution, type ExitStatus } from './exec';
 
 /** Starts the best shell that the session has. */
 const SHELL = ['sh', '-c', 'command -v bash > /dev/null && exec bash; exec sh'];
@@ -42,7 +42,11 @@ export function Terminal({ session, focused }: { session: Session; focused: bool
     return (
       <p class="empty">
         A terminal needs a running session. This one is {session.state}.{' '}
-        {session.state === 'hibernated' && <button type="button" onClick={() => wake(session)}>Wake</button>}
+        {session.state === 'hibernated' && (
+          <button type="button" onClick={() => wake(session)}>
+            Wake
+          </button>
+        )}
       </p>
     );
   }
@@ -51,7 +55,10 @@ export function Terminal({ session, focused }: { session: Session; focused: bool
       <div ref={area} />
       {end !== null && (
         <p role="status">
-          {end} <button type="button" onClick={() => setAttempt(attempt + 1)}>Start a new shell</button>
+          {end}{' '}
+          <button type="button" onClick={() => setAttempt(attempt + 1)}>
+            Start a new shell
+          </button>
         </p>
       )}
     </section>

@@ -124,10 +124,12 @@ function apply(event: Event): void {
   if (noun === 'member' || noun === 'cluster') memberChanges.value++;
   if (noun === 'home' || (noun === 'session' && (event.record as Session | null)?.home)) homeChanges.value++;
   const source = sources[noun];
-  const record = noun === 'session' && event.record ? withKnownFields(event.record as Session) : (event.record as object | null);
+  const record =
+    noun === 'session' && event.record ? withKnownFields(event.record as Session) : (event.record as object | null);
   if (source?.needed) source.collection.change(event.subject, record, event.revision);
   if (noun === 'template' && event.record) void readTemplate(event.subject).catch(() => {});
-  if (noun === 'template' && sessions.all.peek().some((session) => session.template === event.subject)) reloadSessions();
+  if (noun === 'template' && sessions.all.peek().some((session) => session.template === event.subject))
+    reloadSessions();
 }
 
 /** Adds `ports` and `outdated`, which events omit. The ports of a new session stay undefined. */

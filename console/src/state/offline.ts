@@ -11,7 +11,9 @@ const polled = signal<ReadonlyMap<string, boolean>>(new Map());
 
 /** Maps the id of an agent to true if it is offline. Agents with an unknown status are missing. */
 export const offlineAgents = computed<ReadonlyMap<string, boolean>>(() =>
-  isOperator.value ? new Map(agents.all.value.map((agent) => [agent.agentId, agent.status === 'offline'])) : polled.value,
+  isOperator.value
+    ? new Map(agents.all.value.map((agent) => [agent.agentId, agent.status === 'offline']))
+    : polled.value,
 );
 
 /** Polls the running sessions of a user who may not read agents. */
@@ -30,6 +32,7 @@ async function poll(signal: AbortSignal): Promise<void> {
     if (signal.aborted || !sessions.all.value.some((session) => session.programRuns)) continue;
     // The last result stays valid until a node answers.
     const page = await read<{ sessions: Session[] }>('/sessions?live=true&limit=1000', signal).catch(() => null);
-    if (page) polled.value = new Map(page.sessions.map((session) => [session.agentId ?? '', session.agentOffline === true]));
+    if (page)
+      polled.value = new Map(page.sessions.map((session) => [session.agentId ?? '', session.agentOffline === true]));
   }
 }

@@ -31,7 +31,10 @@ export async function beginSignIn(provider: string, isTest = false): Promise<voi
 
 /** Logs in if a provider has sent the browser back, and returns to the page that the user asked for. */
 export async function finishSignIn(): Promise<void> {
-  const { path: [page, provider = ''], query } = place.value;
+  const {
+    path: [page, provider = ''],
+    query,
+  } = place.value;
   if (page !== 'callback') return;
   const flow = JSON.parse(sessionStorage.getItem(FLOW) ?? 'null') as Flow | null;
   sessionStorage.removeItem(FLOW);
@@ -43,7 +46,9 @@ export async function finishSignIn(): Promise<void> {
     if (!code) {
       // A link from another site could choose the text, but does not know the state.
       const why = state === flow.state && query.get('error_description');
-      throw new Error(`the provider answered ${/^\w{1,40}$/.exec(query.get('error') ?? '') ?? 'without a code'}${why ? `: ${why}` : ''}`);
+      throw new Error(
+        `the provider answered ${/^\w{1,40}$/.exec(query.get('error') ?? '') ?? 'without a code'}${why ? `: ${why}` : ''}`,
+      );
     }
     return { provider, origin: location.origin, verifier: flow.verifier, state, code };
   };

@@ -10,7 +10,12 @@ export interface Point {
   value: number;
 }
 
-export function Chart(props: { title: string; points: readonly Point[]; format?: (value: number) => string; limit?: number }) {
+export function Chart(props: {
+  title: string;
+  points: readonly Point[];
+  format?: (value: number) => string;
+  limit?: number;
+}) {
   const { title, limit } = props;
   const newest = props.points.at(-1)?.time ?? 0;
   const points = props.points.filter((point) => newest - point.time <= HOUR_MS);
@@ -23,7 +28,9 @@ export function Chart(props: { title: string; points: readonly Point[]; format?:
   const x = (time: number) => (WIDTH * (1 - (newest - time) / span)).toFixed(2);
   const y = (value: number) => (HEIGHT - 1 - (HEIGHT - 4) * (value / max)).toFixed(2);
   const line = points.map((point) => `${x(point.time)} ${y(point.value)}`).join('L');
-  const range = [...new Set([Math.min(...values, last), Math.max(...values, last)].map((value) => format(value)))].join(' to ');
+  const range = [...new Set([Math.min(...values, last), Math.max(...values, last)].map((value) => format(value)))].join(
+    ' to ',
+  );
   const period = span > 0.98 * HOUR_MS ? 'in the last hour' : `in the last ${duration(span)}`;
   return (
     <figure class="chart">
@@ -34,7 +41,12 @@ export function Chart(props: { title: string; points: readonly Point[]; format?:
           {limit ? ` of ${format(limit)}` : ''}
         </span>
       </figcaption>
-      <svg viewBox={`0 0 ${WIDTH} ${HEIGHT}`} preserveAspectRatio="none" role="img" aria-label={`${title}: ${range} ${period}`}>
+      <svg
+        viewBox={`0 0 ${WIDTH} ${HEIGHT}`}
+        preserveAspectRatio="none"
+        role="img"
+        aria-label={`${title}: ${range} ${period}`}
+      >
         {points.length > 1 && (
           <>
             <path class="area" d={`M0 ${HEIGHT}L${line}L${WIDTH} ${HEIGHT}Z`} />

@@ -56,8 +56,12 @@ export function Questions() {
         <Dialog title={asked.title} onClose={() => close(false)}>
           <p>{asked.text}</p>
           <footer>
-            <button type="button" onClick={() => close(false)}>Cancel</button>
-            <button type="button" class="danger" onClick={() => close(true)}>{asked.action}</button>
+            <button type="button" onClick={() => close(false)}>
+              Cancel
+            </button>
+            <button type="button" class="danger" onClick={() => close(true)}>
+              {asked.action}
+            </button>
           </footer>
         </Dialog>
       )}
@@ -65,7 +69,9 @@ export function Questions() {
         {message.value && (
           <p class={message.value.failed ? 'message failed' : 'message'}>
             {message.value.text}
-            <button type="button" class="quiet" aria-label="Close message" onClick={() => (message.value = null)}>×</button>
+            <button type="button" class="quiet" aria-label="Close message" onClick={() => (message.value = null)}>
+              ×
+            </button>
           </p>
         )}
       </div>
@@ -133,11 +139,21 @@ export function Form(props: {
   return (
     <form onSubmit={submit}>
       {props.children}
-      {error && <p class="error" role="alert">{error}</p>}
+      {error && (
+        <p class="error" role="alert">
+          {error}
+        </p>
+      )}
       <footer>
-        {props.onCancel && <button type="button" onClick={props.onCancel}>Cancel</button>}
+        {props.onCancel && (
+          <button type="button" onClick={props.onCancel}>
+            Cancel
+          </button>
+        )}
         {props.more}
-        <button type="submit" class="primary" disabled={busy}>{props.action}</button>
+        <button type="submit" class="primary" disabled={busy}>
+          {props.action}
+        </button>
       </footer>
     </form>
   );
@@ -166,7 +182,11 @@ export function Field(props: {
       {props.options ? (
         <select {...common} required={props.required ?? false}>
           {props.placeholder && <option value="">{props.placeholder}</option>}
-          {props.options.map((option, n) => <option value={option} selected={option === props.value}>{props.labels?.[n] ?? option}</option>)}
+          {props.options.map((option, n) => (
+            <option value={option} selected={option === props.value}>
+              {props.labels?.[n] ?? option}
+            </option>
+          ))}
         </select>
       ) : (
         <input

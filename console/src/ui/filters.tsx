@@ -7,7 +7,8 @@ export function Search({ label }: { label: string }) {
   const input = useRef<HTMLInputElement>(null);
   useEffect(() => {
     const focus = (event: KeyboardEvent) => {
-      const isTyping = event.target instanceof Element && event.target.closest('input, textarea, select, dialog, .xterm');
+      const isTyping =
+        event.target instanceof Element && event.target.closest('input, textarea, select, dialog, .xterm');
       if (event.key !== '/' || isTyping || event.ctrlKey || event.metaKey) return;
       event.preventDefault();
       input.current?.focus();
@@ -30,9 +31,17 @@ export function Search({ label }: { label: string }) {
 export function Choice(props: { label: string; name: string; options: readonly string[]; all: string }) {
   const value = place.value.query.get(props.name) ?? '';
   return (
-    <select aria-label={props.label} value={value} onChange={(event) => setQuery(props.name, event.currentTarget.value)}>
+    <select
+      aria-label={props.label}
+      value={value}
+      onChange={(event) => setQuery(props.name, event.currentTarget.value)}
+    >
       <option value="">{props.all}</option>
-      {props.options.map((option) => <option value={option} selected={option === value}>{capitalised(option)}</option>)}
+      {props.options.map((option) => (
+        <option value={option} selected={option === value}>
+          {capitalised(option)}
+        </option>
+      ))}
     </select>
   );
 }

@@ -8,5 +8,7 @@ export function Icon({ name, url, size }: { name: string; url: string | null | u
   }
   const letters = [...name];
   const hue = letters.reduce((sum, letter) => (sum * 31 + letter.charCodeAt(0)) % 360, 0);
-  return <span class={`icon letter ${size ?? ''}`} style={{ '--hue': hue }} data-letter={letters[0]} aria-hidden="true" />;
+  return (
+    <span class={`icon letter ${size ?? ''}`} style={{ '--hue': hue }} data-letter={letters[0]} aria-hidden="true" />
+  );
 }

@@ -10,12 +10,37 @@ const FULL_TIME = new Intl.DateTimeFormat(undefined, { dateStyle: 'medium', time
 
 /** Colour and shape of each state: works, changes, sleeps, has ended, needs attention. */
 const TONES: Record<string, string> = {
-  running: 'good', online: 'good', eligible: 'good', completed: 'good', leader: 'good', follower: 'good',
-  pending: 'busy', starting: 'busy', hibernating: 'busy', waking: 'busy', terminating: 'busy', draining: 'busy',
-  sent: 'busy', acknowledged: 'busy', learner: 'busy', candidate: 'busy', cordoned: 'busy', restarting: 'busy',
-  persistent: 'good', expiring: 'busy', deleting: 'ended', trashed: 'ended',
-  hibernated: 'asleep', terminated: 'ended',
-  failed: 'bad', lost: 'bad', offline: 'bad', expired: 'bad', unreachable: 'bad', unknown: 'bad', unhealthy: 'bad',
+  running: 'good',
+  online: 'good',
+  eligible: 'good',
+  completed: 'good',
+  leader: 'good',
+  follower: 'good',
+  pending: 'busy',
+  starting: 'busy',
+  hibernating: 'busy',
+  waking: 'busy',
+  terminating: 'busy',
+  draining: 'busy',
+  sent: 'busy',
+  acknowledged: 'busy',
+  learner: 'busy',
+  candidate: 'busy',
+  cordoned: 'busy',
+  restarting: 'busy',
+  persistent: 'good',
+  expiring: 'busy',
+  deleting: 'ended',
+  trashed: 'ended',
+  hibernated: 'asleep',
+  terminated: 'ended',
+  failed: 'bad',
+  lost: 'bad',
+  offline: 'bad',
+  expired: 'bad',
+  unreachable: 'bad',
+  unknown: 'bad',
+  unhealthy: 'bad',
 };
 
 export function State({ value }: { value: string }) {
@@ -27,7 +52,12 @@ export function toneOf(state: string): string {
 }
 
 /** The heading of a page, with its main actions. */
-export function Heading(props: { title: string; children?: ComponentChildren; note?: ComponentChildren; icon?: ComponentChildren }) {
+export function Heading(props: {
+  title: string;
+  children?: ComponentChildren;
+  note?: ComponentChildren;
+  icon?: ComponentChildren;
+}) {
   useEffect(() => {
     document.title = `${props.title} · Regent`;
   }, [props.title]);
@@ -60,11 +90,19 @@ export function Panel(props: { title: string; link?: ComponentChildren; children
 export function Ago({ time }: { time: string | null | undefined }) {
   if (!time) return <span class="muted">–</span>;
   const date = new Date(time);
-  return <time dateTime={time} title={FULL_TIME.format(date)}>{duration(now.value - date.getTime())} ago</time>;
+  return (
+    <time dateTime={time} title={FULL_TIME.format(date)}>
+      {duration(now.value - date.getTime())} ago
+    </time>
+  );
 }
 
 export function TimeLeft({ time }: { time: string }) {
-  return <time dateTime={time} title={`until ${fullTime(time)}`}>{duration(Date.parse(time) - now.value)} left</time>;
+  return (
+    <time dateTime={time} title={`until ${fullTime(time)}`}>
+      {duration(Date.parse(time) - now.value)} left
+    </time>
+  );
 }
 
 export function fullTime(time: string): string {
@@ -88,7 +126,12 @@ export function Usage(props: {
     <span class="usage" title={`${props.label}: ${text}`}>
       <span class="text">{text}</span>
       {props.total !== null && (
-        <svg class={share > 0.9 && props.warn !== false ? 'bar full' : 'bar'} viewBox="0 0 100 4" preserveAspectRatio="none" aria-hidden="true">
+        <svg
+          class={share > 0.9 && props.warn !== false ? 'bar full' : 'bar'}
+          viewBox="0 0 100 4"
+          preserveAspectRatio="none"
+          aria-hidden="true"
+        >
           <rect width="100" height="4" class="track" />
           <rect width={share * 100} height="4" class="fill" />
         </svg>
@@ -114,7 +157,8 @@ export function Copy({ text, label = 'Copy' }: { text: string; label?: string })
   const copy = () =>
     attempt(async () => {
       // The clipboard API exists only on pages with HTTPS.
-      if (!navigator.clipboard) throw new Error('The browser copies only on pages with HTTPS. Select the text and copy it.');
+      if (!navigator.clipboard)
+        throw new Error('The browser copies only on pages with HTTPS. Select the text and copy it.');
       await navigator.clipboard.writeText(text);
       setCopied(true);
       setTimeout(() => setCopied(false), 2_000);
@@ -122,7 +166,9 @@ export function Copy({ text, label = 'Copy' }: { text: string; label?: string })
   return (
     <span class="copy">
       <code>{text}</code>
-      <button type="button" onClick={copy} aria-label={copied ? undefined : `${label}: ${text.slice(0, 60)}`}>{copied ? 'Copied' : label}</button>
+      <button type="button" onClick={copy} aria-label={copied ? undefined : `${label}: ${text.slice(0, 60)}`}>
+        {copied ? 'Copied' : label}
+      </button>
     </span>
   );
 }
@@ -130,11 +176,7 @@ export function Copy({ text, label = 'Copy' }: { text: string; label?: string })
 /** Shows commands in backticks as copyable code. */
 export function Instructions({ text }: { text: string }) {
   const parts = text.split('`');
-  return (
-    <>
-      {parts.map((part, n) => (n % 2 ? <code class="command">{part}</code> : part))}
-    </>
-  );
+  return <>{parts.map((part, n) => (n % 2 ? <code class="command">{part}</code> : part))}</>;
 }
 
 export function Facts({ facts }: { facts: [string, ComponentChildren][] }) {

@@ -73,7 +73,13 @@ export function Table<T>(props: {
         <tr aria-rowindex={1}>
           {columns.map((column, n) => (
             <th scope="col" class={column.class} style={styles[n]} aria-sort={ariaSort(order, n)}>
-              {column.by || column.text ? <button type="button" onClick={() => change(n)}>{column.title}</button> : column.title}
+              {column.by || column.text ? (
+                <button type="button" onClick={() => change(n)}>
+                  {column.title}
+                </button>
+              ) : (
+                column.title
+              )}
             </th>
           ))}
         </tr>
@@ -106,7 +112,11 @@ export function Lines({ lines: [first, second] }: { lines: ComponentChildren[] }
 }
 
 function Note({ text }: { text: Text }) {
-  return text ? <small class="note" title={text}>{text}</small> : null;
+  return text ? (
+    <small class="note" title={text}>
+      {text}
+    </small>
+  ) : null;
 }
 
 function linesOf<T>(column: Column<T>, record: T): string[] {
@@ -123,9 +133,14 @@ function styleOf<T>(column: Column<T>, records: readonly T[]) {
     for (const line of linesOf(column, record)) if (line.length > longest.length) longest = line;
   }
   ruler ??= document.createElement('canvas').getContext('2d')!;
-  const width = (text: string, pixels: number) => ((ruler!.font = `${pixels}px system-ui, sans-serif`), ruler!.measureText(text).width);
+  const width = (text: string, pixels: number) => (
+    (ruler!.font = `${pixels}px system-ui, sans-serif`), ruler!.measureText(text).width
+  );
   const needed = Math.max(width(longest, 14) + (column.extra ?? 0), width(String(column.title), 12) + ARROW);
-  return { flex: `1 1 ${column.class?.includes('name') ? HEAD_START : 0}px`, maxWidth: `${Math.ceil(needed) + PADDING}px` };
+  return {
+    flex: `1 1 ${column.class?.includes('name') ? HEAD_START : 0}px`,
+    maxWidth: `${Math.ceil(needed) + PADDING}px`,
+  };
 }
 
 /** Fills the place of rows that are not rendered. */
@@ -188,7 +203,9 @@ function moveFocus(event: KeyboardEvent): void {
   // Small screens hide some controls, and some rows have none.
   const rows = [...row.parentElement!.children];
   if (step < 0) rows.reverse();
-  const controls = rows.slice(rows.indexOf(row) + 1).flatMap((next) => [...next.querySelectorAll<HTMLElement>('a, button:enabled')]);
+  const controls = rows
+    .slice(rows.indexOf(row) + 1)
+    .flatMap((next) => [...next.querySelectorAll<HTMLElement>('a, button:enabled')]);
   const control = controls.find((control) => control.offsetParent);
   if (!control) return;
   event.preventDefault();

@@ -3,14 +3,19 @@ import { useEffect, useState } from 'preact/hooks';
 import { send } from '../api/client';
 import type { ApiToken } from '../api/types';
 import { need, tokens } from '../state/live';
-import { Dialog, Field, Form, ask, attempt } from './dialog';
+import { ask, attempt, Dialog, Field, Form } from './dialog';
 import { Ago, Copy, Panel } from './show';
-import { Table, type Column } from './table';
+import { type Column, Table } from './table';
 
 const COLUMNS: Column<ApiToken>[] = [
   { title: 'Description', text: (token) => token.description || token.id, class: 'name' },
   { title: 'For', text: ownerOf },
-  { title: 'Created', show: (token) => <Ago time={token.createdAt} />, by: (token) => token.createdAt, class: 'wide age' },
+  {
+    title: 'Created',
+    show: (token) => <Ago time={token.createdAt} />,
+    by: (token) => token.createdAt,
+    class: 'wide age',
+  },
   {
     title: 'Expires',
     text: (token) => (token.expiresAt ? new Date(token.expiresAt).toLocaleString() : 'never'),
@@ -25,7 +30,11 @@ export function Tokens({ user }: { user?: string }) {
   const [creating, setCreating] = useState(false);
   useEffect(() => need('token'), []);
   const shown = tokens.all.value.filter((token) => !user || token.user === user);
-  const add = <button type="button" onClick={() => setCreating(true)}>Create token</button>;
+  const add = (
+    <button type="button" onClick={() => setCreating(true)}>
+      Create token
+    </button>
+  );
   return (
     <Panel title="API tokens" link={add}>
       <Table
@@ -52,7 +61,11 @@ function CreateToken({ user, onClose }: { user: string | undefined; onClose: () 
       <Dialog title="Your new token" onClose={onClose}>
         <p>This token is shown only once. Treat it like a password.</p>
         <Copy text={secret} label="Copy token" />
-        <footer><button type="button" class="primary" onClick={onClose}>Done</button></footer>
+        <footer>
+          <button type="button" class="primary" onClick={onClose}>
+            Done
+          </button>
+        </footer>
       </Dialog>
     );
   }
@@ -71,9 +84,14 @@ function RevokeButton({ token }: { token: ApiToken }) {
   const name = token.description || token.id;
   const revoke = async () => {
     const text = `Programs that use the token “${name}” of ${ownerOf(token)} lose their access at once.`;
-    if (await ask('Revoke this token?', text, 'Revoke token')) await attempt(() => send('DELETE', `/tokens/${token.id}`));
+    if (await ask('Revoke this token?', text, 'Revoke token'))
+      await attempt(() => send('DELETE', `/tokens/${token.id}`));
   };
-  return <button type="button" onClick={revoke} aria-label={`Revoke ${name}`}>Revoke</button>;
+  return (
+    <button type="button" onClick={revoke} aria-label={`Revoke ${name}`}>
+      Revoke
+    </button>
+  );
 }
 
 function ownerOf(token: ApiToken): string {

@@ -18,7 +18,18 @@ const FAILED_REQUEST = /^Failed to load resource|net::ERR_|WebSocket connection 
 
 /** The menu of an admin. */
 export const PAGES = [
-  'Overview', 'Catalogue', 'Sessions', 'Homes', 'Templates', 'Agents', 'Commands', 'Leases', 'Events', 'Users', 'Providers', 'Account',
+  'Overview',
+  'Catalogue',
+  'Sessions',
+  'Homes',
+  'Templates',
+  'Agents',
+  'Commands',
+  'Leases',
+  'Events',
+  'Users',
+  'Providers',
+  'Account',
 ];
 
 /** The cluster, as in `dev.json`. */
@@ -28,7 +39,11 @@ export const home = `${dev.nodes[0].http}/console/`;
 /** Sends a request to the API, as admin unless a token is given. Returns the status and the body. */
 export async function api(method, address, body, token = dev.admin_token, node = dev.nodes.at(-1)) {
   const headers = { authorization: `Bearer ${token}`, 'content-type': 'application/json' };
-  const response = await fetch(`${node.http}/api/v1${address}`, { method, headers, body: body && JSON.stringify(body) });
+  const response = await fetch(`${node.http}/api/v1${address}`, {
+    method,
+    headers,
+    body: body && JSON.stringify(body),
+  });
   const text = await response.text();
   return { status: response.status, body: text ? JSON.parse(text) : null };
 }
@@ -49,8 +64,12 @@ export async function test(name, steps, otherHosts = []) {
   const browser = await chromium.launch({
     executablePath: find('chromium'),
     args: [
-      '--disable-gpu', '--disable-quic', '--no-first-run', '--disable-background-networking',
-      '--disable-component-update', '--disable-sync',
+      '--disable-gpu',
+      '--disable-quic',
+      '--no-first-run',
+      '--disable-background-networking',
+      '--disable-component-update',
+      '--disable-sync',
     ],
   });
   const context = await browser.newContext({
@@ -92,7 +111,9 @@ export async function checkAccess(page) {
   const debug = await page.context().newCDPSession(page);
   const run = async (expression) => {
     const { result, exceptionDetails } = await debug.send('Runtime.evaluate', {
-      expression, awaitPromise: true, returnByValue: true,
+      expression,
+      awaitPromise: true,
+      returnByValue: true,
     });
     assert(!exceptionDetails, JSON.stringify(exceptionDetails));
     return result.value;
@@ -111,7 +132,11 @@ export async function checkWidth(page) {
       .filter((element) => !element.closest('.away, .chips, svg, .xterm') && element.checkVisibility())
       // Cells shorten long texts.
       .filter((element) => !element.matches('td :not(button, .state)'))
-      .filter((element) => element.getBoundingClientRect().right > (element.closest('td') ?? document.body).getBoundingClientRect().right + 1)
+      .filter(
+        (element) =>
+          element.getBoundingClientRect().right >
+          (element.closest('td') ?? document.body).getBoundingClientRect().right + 1,
+      )
       .map((element) => element.outerHTML.slice(0, 100)),
   );
   assert.deepEqual(cut, [], `cut off at ${page.url()}`);

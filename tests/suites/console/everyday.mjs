@@ -3,7 +3,8 @@ import assert from 'node:assert/strict';
 import { api, checkAccess, checkWidth, dev, heading, home, must, test, visit } from './browser.mjs';
 
 // The script must not run.
-const ICON = '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 1 1"><script>fetch("http://evil.test")</script><circle r="1"/></svg>';
+const ICON =
+  '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 1 1"><script>fetch("http://evil.test")</script><circle r="1"/></svg>';
 const DATABASE = `metadata: {name: database}
 spec:
   displayName: Database
@@ -45,7 +46,9 @@ await test('everyday', async (page) => {
   await button('Check').click();
   await page.getByRole('alert').getByText('containerPort').waitFor();
   await manifest.fill(DATABASE);
-  await page.getByLabel('Choose an icon').setInputFiles({ name: 'icon.svg', mimeType: 'image/svg+xml', buffer: Buffer.from(ICON) });
+  await page
+    .getByLabel('Choose an icon')
+    .setInputFiles({ name: 'icon.svg', mimeType: 'image/svg+xml', buffer: Buffer.from(ICON) });
   await button('Remove the icon').waitFor();
   await button('Check').click();
   await page.getByRole('status').getByText('colour').waitFor();
@@ -71,7 +74,10 @@ await test('everyday', async (page) => {
 
   // The catalogue is the first page of a user.
   await logIn(tokens.alice);
-  await cards.filter({ hasText: 'Ledger' }).locator('img').evaluate((image) => image.decode());
+  await cards
+    .filter({ hasText: 'Ledger' })
+    .locator('img')
+    .evaluate((image) => image.decode());
   await checkAccess(page);
   await page.getByRole('searchbox').fill('RELATIONAL');
   await cards.nth(1).waitFor({ state: 'detached' });
@@ -96,10 +102,15 @@ await test('everyday', async (page) => {
   await page.getByText('Its files are deleted with the session.').waitFor();
   await button('Start session').click();
   await page.getByText('regent session port-forward books 5432').waitFor();
-  await page.locator('.chart', { hasText: 'Memory' }).getByText(/^[1-9][\d.]* MiB of 512 MiB$/).waitFor();
+  await page
+    .locator('.chart', { hasText: 'Memory' })
+    .getByText(/^[1-9][\d.]* MiB of 512 MiB$/)
+    .waitFor();
   await page.locator('.chart', { hasText: 'CPU' }).getByText('of 0.25').waitFor();
   await page.getByRole('region', { name: 'Timeline' }).getByRole('listitem').nth(1).waitFor();
-  await fact('Isolation').getByText(/^(none|sandbox)/).waitFor();
+  await fact('Isolation')
+    .getByText(/^(none|sandbox)/)
+    .waitFor();
   assert.deepEqual(await tab(/./).allInnerTexts(), ['Details', 'Log']);
   assert.equal(await page.getByRole('button', { name: /^Open/ }).count(), 0);
   assert.doesNotMatch(await page.locator('main').textContent(), /[{}]|\bpid\b|\/(tmp|var|home)\//);
@@ -110,7 +121,10 @@ await test('everyday', async (page) => {
 
   // A changed template marks the session. An update applies it, with another size.
   await tab('Details').click();
-  await must('PUT', '/templates/database', { ...stored, spec: { ...stored.spec, env: [{ name: 'PATCH', value: '1' }] } });
+  await must('PUT', '/templates/database', {
+    ...stored,
+    spec: { ...stored.spec, env: [{ name: 'PATCH', value: '1' }] },
+  });
   await page.getByText('Update applies that.').waitFor();
   await button('Update books').click();
   await page.getByLabel('Size').selectOption('small');
@@ -119,12 +133,18 @@ await test('everyday', async (page) => {
   await page.getByText('Update applies that.').waitFor({ state: 'detached' });
 
   // A shell survives other tabs and the button Back.
-  for (const session of [{ name: 'web', persistentHome: false }, { name: 'spare', home: 'drafts' }]) {
+  for (const session of [
+    { name: 'web', persistentHome: false },
+    { name: 'spare', home: 'drafts' },
+  ]) {
     await must('POST', '/sessions?wait=60s', { template: 'demo', ...session }, tokens.alice);
   }
   await visit(page, 'Sessions');
   await page.getByRole('link', { name: 'web', exact: true }).click();
-  await page.getByRole('region', { name: 'Ports' }).getByText(/^http:\/\/web\.localhost/).waitFor();
+  await page
+    .getByRole('region', { name: 'Ports' })
+    .getByText(/^http:\/\/web\.localhost/)
+    .waitFor();
   await tab('Terminal').click();
   const terminal = page.locator('.xterm-accessibility');
   await terminal.getByText(/[$#]/).first().waitFor();

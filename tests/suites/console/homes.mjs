@@ -12,7 +12,10 @@ for (const user of ['alice', 'bob']) {
 }
 const shell = (user, session, script) => {
   const env = { REGENT_URL: dev.nodes[0].http, REGENT_TOKEN: tokens[user], XDG_CONFIG_HOME: process.env.REGENT_DEV };
-  return execFileSync(process.env.PROGRAM, ['session', 'exec', session, '--', '/bin/sh', '-c', script], { env, encoding: 'utf8' });
+  return execFileSync(process.env.PROGRAM, ['session', 'exec', session, '--', '/bin/sh', '-c', script], {
+    env,
+    encoding: 'utf8',
+  });
 };
 const { agentId } = await must('POST', '/sessions?wait=60s', { template: 'demo', name: 'web' }, tokens.alice);
 shell('alice', 'web', 'echo draft > ~/notes.txt');
@@ -52,7 +55,9 @@ await test('homes', async (page) => {
   await page.getByLabel('Name of a new snapshot').fill('now');
   await button('Take snapshot').click();
   await button('Browse now').waitFor();
-  await button(/^Browse auto-/).first().click();
+  await button(/^Browse auto-/)
+    .first()
+    .click();
   shell('alice', 'rescue', 'rm -r ~/old');
   await button('old/').click();
   const [file] = await Promise.all([page.waitForEvent('download'), button('Download idea.txt').click()]);

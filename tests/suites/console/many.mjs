@@ -17,7 +17,11 @@ await inParallel(AGENTS, (n) => must('POST', '/agents/register', { agentId: `age
 await inParallel(SESSIONS, (n) =>
   // No agent has this region, so the sessions wait.
   must('POST', '/sessions', {
-    template: 'demo', user: `user-${n % USERS}`, placement: { region: 'none' }, whenFull: 'queue', tags: [`n${n}n`],
+    template: 'demo',
+    user: `user-${n % USERS}`,
+    placement: { region: 'none' },
+    whenFull: 'queue',
+    tags: [`n${n}n`],
     persistentHome: false,
   }),
 );
@@ -42,10 +46,15 @@ await test('many', async (page) => {
       scrollTo(0, (height * step) / 100);
       times.push(await frame());
     }
-    const gaps = times.slice(1).map((time, n) => time - times[n]).sort((a, b) => a - b);
+    const gaps = times
+      .slice(1)
+      .map((time, n) => time - times[n])
+      .sort((a, b) => a - b);
     return { median: gaps[Math.floor(gaps.length / 2)], longest: gaps.at(-1) };
   });
-  console.log(`frames while scrolling: median ${Math.round(frames.median)} ms, longest ${Math.round(frames.longest)} ms`);
+  console.log(
+    `frames while scrolling: median ${Math.round(frames.median)} ms, longest ${Math.round(frames.longest)} ms`,
+  );
   await page.locator(`tr[aria-rowindex="${SESSIONS + 1}"]`).waitFor();
   assert((await rows.count()) <= MAX_ROWS);
 

@@ -4,7 +4,7 @@ import assert from 'node:assert/strict';
 import { execFile } from 'node:child_process';
 import { fileURLToPath } from 'node:url';
 import { promisify } from 'node:util';
-import { PAGES, checkAccess, dev, heading, home, must, test, visit } from './browser.mjs';
+import { checkAccess, dev, heading, home, must, PAGES, test, visit } from './browser.mjs';
 
 const SCRIPT = '<script>document.title="changed"</script>';
 const LINK = 'javascript:document.title="changed"';
@@ -41,17 +41,29 @@ for (const username of ['alice', 'bob', 'chen']) {
   await must('POST', '/users', { username, password: 'a long password', quota: { sessions: 20, cpu: '8' } });
 }
 await must('POST', '/agents/register', {
-  agentId: 'edge-7', platform: SCRIPT, region: LINK, labels: { disk: SCRIPT }, capacity: { maxSessions: 8 },
+  agentId: 'edge-7',
+  platform: SCRIPT,
+  region: LINK,
+  labels: { disk: SCRIPT },
+  capacity: { maxSessions: 8 },
 });
 await must('POST', '/leases/nightly-report/acquire', { holder: `worker-1/311 ${SCRIPT}`, ttlMs: 3_600_000 });
 const failing = await must('POST', '/sessions', { template: 'report' });
-const desktop = await must('POST', '/sessions', { template: 'x-terminal', user: 'chen', name: 'screen', resources: SMALL });
+const desktop = await must('POST', '/sessions', {
+  template: 'x-terminal',
+  user: 'chen',
+  name: 'screen',
+  resources: SMALL,
+});
 const inRepository = (path) => fileURLToPath(new URL(`../../../${path}`, import.meta.url));
 const env = { REGENT_URL: dev.nodes[0].http, REGENT_TOKEN: dev.admin_token, XDG_CONFIG_HOME: process.env.REGENT_DEV };
 const regent = (...args) => promisify(execFile)(process.env.PROGRAM, args, { env });
 await regent('template', 'apply', '-f', inRepository('deploy/templates'));
 for (const [name, template, user] of [
-  ['preview', 'demo', 'bob'], ['crawler', 'headless-chromium', 'alice'], ['billing', 'postgresql', 'bob'], ['orders', 'postgresql', 'alice'],
+  ['preview', 'demo', 'bob'],
+  ['crawler', 'headless-chromium', 'alice'],
+  ['billing', 'postgresql', 'bob'],
+  ['orders', 'postgresql', 'alice'],
 ]) {
   await must('POST', '/sessions', { name, template, user, resources: { ...SMALL, memory: '1Gi' } });
 }
@@ -138,8 +150,14 @@ await test('operator', async (page) => {
   await page.getByRole('button', { name: 'Log out' }).click();
   await heading(page, 'Log in to Regent').waitFor();
   await page.goto(`${home}new#token=${token}`);
-  await page.getByRole('link', { name: /^JupyterLab/ }).locator('img').waitFor();
-  await page.getByRole('link', { name: /^orders/ }).getByText('Running').waitFor();
+  await page
+    .getByRole('link', { name: /^JupyterLab/ })
+    .locator('img')
+    .waitFor();
+  await page
+    .getByRole('link', { name: /^orders/ })
+    .getByText('Running')
+    .waitFor();
   await shot('catalogue');
   await page.emulateMedia({ colorScheme: 'dark' });
   await page.setViewportSize(PHONE);

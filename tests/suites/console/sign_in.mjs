@@ -33,16 +33,25 @@ const server = http.createServer();
 await once(server.listen(0, '127.0.0.1'), 'listening');
 const issuer = `http://127.0.0.1:${server.address().port}`;
 const provider = new Provider(issuer, {
-  clients: [{
-    client_id: 'regent', client_secret: SECRET, redirect_uris: [`${front.origin}/console/callback/company`],
-    grant_types: ['authorization_code', 'urn:ietf:params:oauth:grant-type:device_code'],
-  }],
+  clients: [
+    {
+      client_id: 'regent',
+      client_secret: SECRET,
+      redirect_uris: [`${front.origin}/console/callback/company`],
+      grant_types: ['authorization_code', 'urn:ietf:params:oauth:grant-type:device_code'],
+    },
+  ],
   pkce: { required: () => true },
   // It sends these only at the userinfo endpoint.
   claims: { openid: ['sub'], profile: ['preferred_username', 'name'], groups: ['groups'] },
   findAccount: (_, id) => ({
     accountId: id,
-    claims: () => ({ sub: id, preferred_username: id, name: `Dr. ${id} Müller`, groups: id === 'mal' ? [] : ['staff'] }),
+    claims: () => ({
+      sub: id,
+      preferred_username: id,
+      name: `Dr. ${id} Müller`,
+      groups: id === 'mal' ? [] : ['staff'],
+    }),
   }),
   features: { deviceFlow: { enabled: true } },
 });
@@ -54,7 +63,11 @@ provider.use(async (context, next) => {
 server.on('request', provider.callback());
 
 await must('PUT', '/identity-providers/company', {
-  issuer, clientId: 'regent', clientSecret: SECRET, userClaim: 'preferred_username', groupsClaim: 'groups',
+  issuer,
+  clientId: 'regent',
+  clientSecret: SECRET,
+  userClaim: 'preferred_username',
+  groupsClaim: 'groups',
   rules: [{ claims: { groups: 'staff' }, role: 'user' }],
 });
 
@@ -68,79 +81,89 @@ async function logIn(page, name) {
 const env = { PATH: process.env.PATH, XDG_CONFIG_HOME: path.join(process.env.REGENT_DEV, 'config') };
 const regent = (...args) => promisify(execFile)(process.env.PROGRAM, args, { env });
 
-await test('sign_in', async (page, context) => {
-  const button = page.getByRole('button', { name: 'Sign in with company' });
+await test(
+  'sign_in',
+  async (page, context) => {
+    const button = page.getByRole('button', { name: 'Sign in with company' });
 
-  // The device flow creates the user.
-  const login = regent('login', '--provider', 'company', '--url', dev.nodes.at(-1).http);
-  const address = await new Promise((resolve, reject) => {
-    let printed = '';
-    login.child.stderr.on('data', (text) => {
-      const found = /open (\S+) /.exec((printed += text));
-      if (found) resolve(found[1]);
+    // The device flow creates the user.
+    const login = regent('login', '--provider', 'company', '--url', dev.nodes.at(-1).http);
+    const address = await new Promise((resolve, reject) => {
+      let printed = '';
+      login.child.stderr.on('data', (text) => {
+        const found = /open (\S+) /.exec((printed += text));
+        if (found) resolve(found[1]);
+      });
+      login.catch(reject);
     });
-    login.catch(reject);
-  });
-  await page.goto(address);
-  await page.getByRole('heading', { name: 'Confirm Device' }).waitFor();
-  await page.getByRole('button', { name: 'Continue' }).click();
-  await logIn(page, 'alice');
-  await login;
-  const alice = JSON.parse((await regent('whoami', '-o', 'json')).stdout);
-  assert.deepEqual([alice.username, alice.role, alice.groups], ['alice', 'user', ['company:staff']]);
-  await regent('session', 'create', 'demo', '--name', 'notes', '--queue', '--wait');
+    await page.goto(address);
+    await page.getByRole('heading', { name: 'Confirm Device' }).waitFor();
+    await page.getByRole('button', { name: 'Continue' }).click();
+    await logIn(page, 'alice');
+    await login;
+    const alice = JSON.parse((await regent('whoami', '-o', 'json')).stdout);
+    assert.deepEqual([alice.username, alice.role, alice.groups], ['alice', 'user', ['company:staff']]);
+    await regent('session', 'create', 'demo', '--name', 'notes', '--queue', '--wait');
 
-  // An admin tests the sign-in of another account, which creates no user.
-  await context.clearCookies();
-  await page.goto(`${front.origin}/console/#token=${dev.admin_token}`);
-  await visit(page, 'Providers');
-  await page.getByText('user if groups is staff').waitFor();
-  await checkAccess(page);
-  await page.getByRole('button', { name: 'Test sign-in' }).click();
-  await logIn(page, 'jürgen');
-  await page.getByText(/^jurgen--\w{8} \(new\)$/).waitFor();
-  await checkAccess(page);
-  await page.getByRole('button', { name: 'Close', exact: true }).click();
-  await visit(page, 'Users');
-  await page.getByRole('row', { name: /Dr. alice Müller.*company:staff/ }).waitFor();
-  assert.deepEqual((await must('GET', '/users')).users.map((user) => user.username), ['admin', 'alice']);
-  await page.getByRole('button', { name: 'Log out' }).click();
-  await button.waitFor();
+    // An admin tests the sign-in of another account, which creates no user.
+    await context.clearCookies();
+    await page.goto(`${front.origin}/console/#token=${dev.admin_token}`);
+    await visit(page, 'Providers');
+    await page.getByText('user if groups is staff').waitFor();
+    await checkAccess(page);
+    await page.getByRole('button', { name: 'Test sign-in' }).click();
+    await logIn(page, 'jürgen');
+    await page.getByText(/^jurgen--\w{8} \(new\)$/).waitFor();
+    await checkAccess(page);
+    await page.getByRole('button', { name: 'Close', exact: true }).click();
+    await visit(page, 'Users');
+    await page.getByRole('row', { name: /Dr. alice Müller.*company:staff/ }).waitFor();
+    assert.deepEqual(
+      (await must('GET', '/users')).users.map((user) => user.username),
+      ['admin', 'alice'],
+    );
+    await page.getByRole('button', { name: 'Log out' }).click();
+    await button.waitFor();
 
-  // An account that matches no rule is refused.
-  await context.clearCookies();
-  await page.goto(`${front.origin}/console/`);
-  await button.waitFor();
-  await checkAccess(page);
-  await button.click();
-  await logIn(page, 'mal');
-  await page.getByText('no rule of provider company matches').waitFor();
-  assert.equal((await api('GET', '/users')).body.users.some((user) => user.username === 'mal'), false);
+    // An account that matches no rule is refused.
+    await context.clearCookies();
+    await page.goto(`${front.origin}/console/`);
+    await button.waitFor();
+    await checkAccess(page);
+    await button.click();
+    await logIn(page, 'mal');
+    await page.getByText('no rule of provider company matches').waitFor();
+    assert.equal(
+      (await api('GET', '/users')).body.users.some((user) => user.username === 'mal'),
+      false,
+    );
 
-  // A bookmark leads through the sign-in, which begins on the first node and ends on another.
-  await context.clearCookies();
-  const bookmark = new URL('/?from=bookmark', (await must('GET', '/sessions/notes')).status.url);
-  bookmark.port = new URL(dev.nodes.at(-1).http).port;
-  await page.goto(bookmark.href);
-  await button.click();
-  await page.locator('[name=login]').waitFor();
-  process.kill(Number(process.env.FIRST_NODE_PID), 'SIGKILL');
-  const callback = page.waitForRequest(/\/console\/callback\//);
-  await logIn(page, 'alice');
-  await page.getByRole('heading', { name: 'It runs' }).waitFor();
-  const arrived = new URL(page.url());
-  assert.deepEqual([arrived.hostname, arrived.search], [bookmark.hostname, bookmark.search]);
+    // A bookmark leads through the sign-in, which begins on the first node and ends on another.
+    await context.clearCookies();
+    const bookmark = new URL('/?from=bookmark', (await must('GET', '/sessions/notes')).status.url);
+    bookmark.port = new URL(dev.nodes.at(-1).http).port;
+    await page.goto(bookmark.href);
+    await button.click();
+    await page.locator('[name=login]').waitFor();
+    process.kill(Number(process.env.FIRST_NODE_PID), 'SIGKILL');
+    const callback = page.waitForRequest(/\/console\/callback\//);
+    await logIn(page, 'alice');
+    await page.getByRole('heading', { name: 'It runs' }).waitFor();
+    const arrived = new URL(page.url());
+    assert.deepEqual([arrived.hostname, arrived.search], [bookmark.hostname, bookmark.search]);
 
-  // A new tab needs no sign-in. The address of the callback does not work a second time.
-  await page.goto('about:blank');
-  const tab = await context.newPage();
-  await tab.goto(`${front.origin}/console/`);
-  await visit(tab, 'Account');
-  await tab.getByText('signed in with company').waitFor();
-  assert.equal(await tab.getByRole('button', { name: 'Change password' }).count(), 0);
-  await tab.getByRole('button', { name: 'Log out' }).click();
-  await heading(tab, 'Log in to Regent').waitFor();
-  await tab.goto((await callback).url());
-  await tab.getByText('this tab did not begin it').waitFor();
-}, [front.host, new URL(issuer).host]);
+    // A new tab needs no sign-in. The address of the callback does not work a second time.
+    await page.goto('about:blank');
+    const tab = await context.newPage();
+    await tab.goto(`${front.origin}/console/`);
+    await visit(tab, 'Account');
+    await tab.getByText('signed in with company').waitFor();
+    assert.equal(await tab.getByRole('button', { name: 'Change password' }).count(), 0);
+    await tab.getByRole('button', { name: 'Log out' }).click();
+    await heading(tab, 'Log in to Regent').waitFor();
+    await tab.goto((await callback).url());
+    await tab.getByText('this tab did not begin it').waitFor();
+  },
+  [front.host, new URL(issuer).host],
+);
 process.exit();

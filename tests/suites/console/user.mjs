@@ -81,7 +81,10 @@ await test('user', async (page, context) => {
 
   // The node of the page fails, and the page goes on.
   process.kill(dev.nodes[0].pid, 'SIGKILL');
-  await page.getByRole('status').getByText(/Node 1 did not answer. Connected to node [23]/).waitFor();
+  await page
+    .getByRole('status')
+    .getByText(/Node 1 did not answer. Connected to node [23]/)
+    .waitFor();
   await page.getByRole('button', { name: /^Hibernate/ }).click();
   await state('Hibernated').waitFor();
   // A visit wakes the session.

@@ -66,10 +66,16 @@ await test('visitor', async (page, context) => {
 
   // Service workers run only below a folder, so the next link does not pass through one.
   const register = (script, scope) =>
-    page.evaluate(async ([script, scope]) => {
-      await (await fetch(script)).text();
-      return navigator.serviceWorker.register(script, { scope, updateViaCache: 'all' }).then(() => true, () => false);
-    }, [script, scope]);
+    page.evaluate(
+      async ([script, scope]) => {
+        await (await fetch(script)).text();
+        return navigator.serviceWorker.register(script, { scope, updateViaCache: 'all' }).then(
+          () => true,
+          () => false,
+        );
+      },
+      [script, scope],
+    );
   assert.equal(await register('/sw.js', '/'), false);
   assert.equal(await register('/app/sw.js', '/'), false);
   assert.equal(await register('/.regent/sw.js', '/.regent/'), false);

@@ -3,7 +3,17 @@ import assert from 'node:assert/strict';
 import { readFileSync } from 'node:fs';
 import { createServer } from 'node:http';
 import { json } from 'node:stream/consumers';
-import { inside, killNodeOfStream, loseMachine, output, regent, runtime, session, startNode, until } from './cluster.mjs';
+import {
+  inside,
+  killNodeOfStream,
+  loseMachine,
+  output,
+  regent,
+  runtime,
+  session,
+  startNode,
+  until,
+} from './cluster.mjs';
 import { GERMAN, open, program, shows, typeGerman } from './tab.mjs';
 
 const SIZE = { width: 1000, height: 640 };
@@ -87,7 +97,9 @@ async function transferFiles(tab) {
   assert.equal(readFileSync(await download.path(), 'utf8'), 'a,b');
   await program(tab).locator('.files-modal-close').click();
   // The message about the upload can stay, and would cover the star.
-  await program(tab).locator('.notification-close-button').evaluateAll((buttons) => buttons.forEach((button) => button.click()));
+  await program(tab)
+    .locator('.notification-close-button')
+    .evaluateAll((buttons) => buttons.forEach((button) => button.click()));
   await program(tab).locator('.toggle-handle').click();
 }
 
@@ -118,7 +130,8 @@ async function killNode(tab) {
 
 async function drain(tab) {
   const { agentId } = await session('browser');
-  const move = () => Promise.all([tab.locator('#notice').waitFor(), regent(`agent drain ${agentId} --deadline 1s --wait`)]);
+  const move = () =>
+    Promise.all([tab.locator('#notice').waitFor(), regent(`agent drain ${agentId} --deadline 1s --wait`)]);
   await restarts(tab, move);
   assert.notEqual((await session('browser')).agentId, agentId);
   await regent(`agent uncordon ${agentId}`);
@@ -137,7 +150,10 @@ async function stop(tab) {
   await tab.screenshot({ path: output('browser.png') });
   await regent('session delete browser --wait');
   await regent('session create code-server --name reader --home browser --disk 1Gi --wait --', 'exec sleep infinity');
-  assert.match(await inside('reader', `grep -o '"exit_type":"[A-Za-z]*' ${PROFILE}/Preferences`), /Normal|SessionEnded/);
+  assert.match(
+    await inside('reader', `grep -o '"exit_type":"[A-Za-z]*' ${PROFILE}/Preferences`),
+    /Normal|SessionEnded/,
+  );
   assert.equal(await inside('reader', 'ls -A -I .config -I .local -I ".bash*" -I .profile'), 'Downloads');
 }
 

@@ -54,7 +54,9 @@ async function forgotten(tab) {
 async function jupyterlab(tab) {
   await open(tab, 'jupyterlab');
   await program(tab).locator('.jp-LauncherCard[data-category=Notebook]').first().click();
-  await program(tab).getByText(/^Python 3.* \| Idle$/).waitFor();
+  await program(tab)
+    .getByText(/^Python 3.* \| Idle$/)
+    .waitFor();
   await program(tab).locator('.jp-Notebook .cm-content').fill('6 * 7');
   await tab.keyboard.press('Shift+Enter');
   await program(tab).locator('.jp-OutputArea-output', { hasText: '42' }).waitFor();

@@ -23,7 +23,8 @@ const daemons = new Map();
 export const inRepository = (path) => fileURLToPath(new URL(`../../../${path}`, import.meta.url));
 /** Returns the path of a log or screenshot. */
 export const output = (name) => inRepository(`target/tmp/desktop/${runtime}-${name}`);
-export const run = async (program, ...args) => (await promisify(execFile)(program, args, { timeout: WAIT_TIMEOUT_MS })).stdout.trim();
+export const run = async (program, ...args) =>
+  (await promisify(execFile)(program, args, { timeout: WAIT_TIMEOUT_MS })).stdout.trim();
 export const regent = (words, ...args) => run('regent', ...words.split(' '), ...args);
 export const inside = (name, script) => regent(`session exec ${name} -- sh -ec`, `cd; ${script}`);
 export const session = async (name) => JSON.parse(await regent(`session get ${name} -o json`));
@@ -54,15 +55,21 @@ export async function startCluster() {
 
 export function startNode(node) {
   const name = `node-${node}`;
-  startDaemon(name, `server --node-id ${node} --http 10.0.0.${node}:8000 --peer 10.0.0.${node}:7000 --data data-${node}
+  startDaemon(
+    name,
+    `server --node-id ${node} --http 10.0.0.${node}:8000 --peer 10.0.0.${node}:7000 --data data-${node}
     --members ${NODES.map((id) => `${id}=10.0.0.${id}:7000`)} --election-timeout 3s --home-store ${resolve(`store-${node}`)}
     --tls-cert ${name}/node.pem --tls-key ${name}/node.key --tls-ca ${name}/ca.pem --session-domain https://apps.example.org:8000
-    --cluster-secret-file ${name}/cluster.secret --bootstrap-token-file ${name}/admin.token`);
+    --cluster-secret-file ${name}/cluster.secret --bootstrap-token-file ${name}/admin.token`,
+  );
 }
 
 async function startAgent(name) {
-  startDaemon(name, `agent run --agent-id ${name} --servers ${URLS} --join-token-file admin.token --ca-file ca/ca.pem
-    --data ${resolve(`agent-${name}`)} --cpu 4 --memory 8Gi --host-timeout 20s ${AGENT_FLAGS[runtime]}`);
+  startDaemon(
+    name,
+    `agent run --agent-id ${name} --servers ${URLS} --join-token-file admin.token --ca-file ca/ca.pem
+    --data ${resolve(`agent-${name}`)} --cpu 4 --memory 8Gi --host-timeout 20s ${AGENT_FLAGS[runtime]}`,
+  );
   await until(`agent ${name}`, async () => JSON.parse(await regent(`agent get ${name} -o json`)).status === 'online');
 }
 

@@ -1,17 +1,23 @@
 // The user's own Chromium, with a session in a tab.
 import { createRequire } from 'node:module';
-import { WAIT_TIMEOUT_MS, inside, regent, until } from './cluster.mjs';
+import { inside, regent, until, WAIT_TIMEOUT_MS } from './cluster.mjs';
 
 // Only `require` searches NODE_PATH.
 const require = createRequire(import.meta.url);
 const { chromium } = require('playwright-core');
 const { PNG } = require('pngjs');
-const browser = await chromium.launch({ executablePath: '/usr/bin/chromium', args: ['--disable-gpu', '--ignore-certificate-errors'] });
+const browser = await chromium.launch({
+  executablePath: '/usr/bin/chromium',
+  args: ['--disable-gpu', '--ignore-certificate-errors'],
+});
 /** Largest error that video compression causes in a channel of a colour. */
 const COLOUR_TOLERANCE = 30;
 
 export async function newTab() {
-  const tab = await browser.newPage({ viewport: { width: 1280, height: 720 }, permissions: ['clipboard-read', 'clipboard-write'] });
+  const tab = await browser.newPage({
+    viewport: { width: 1280, height: 720 },
+    permissions: ['clipboard-read', 'clipboard-write'],
+  });
   tab.setDefaultTimeout(WAIT_TIMEOUT_MS);
   return tab;
 }
@@ -21,7 +27,8 @@ export async function open(tab, name, ...flags) {
   // The volumes of the Kubernetes cluster are no larger.
   await regent(`session create ${name} --name ${name} --disk 1Gi --wait`, ...flags);
   // On a busy machine, a key can be down for long enough to repeat.
-  if (name === 'browser' || name === 'desktop') await until('the screen', () => inside(name, 'DISPLAY=:0 xset r off q'));
+  if (name === 'browser' || name === 'desktop')
+    await until('the screen', () => inside(name, 'DISPLAY=:0 xset r off q'));
   await tab.goto(await regent(`session open ${name}`));
 }
 
