@@ -162,7 +162,7 @@ class Cluster:
 
     async def leader(self):
         """Returns the member that leads in the highest term, or None."""
-        term, leads, n = max([(*await self.status(n), n) for n in MEMBERS])
+        _term, leads, n = max([(*await self.status(n), n) for n in MEMBERS])
         return n if leads else None
 
     async def term(self):

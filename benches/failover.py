@@ -103,18 +103,20 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--regent", default="target/debug/regent", help="path of the binary [default: %(default)s]")
     regent = parser.parse_args().regent
-    with tempfile.TemporaryDirectory(prefix="regent-bench-", ignore_cleanup_errors=True) as folder:
-        with Cluster.start(regent, Path(folder)) as cluster:
-            print("| | time |\n| --- | --- |")
-            for title, measure in {
-                "program killed, without isolation": lambda: program_killed(cluster, "plain", "none"),
-                "program killed, in a sandbox": lambda: program_killed(cluster, "boxed", "sandbox"),
-                "program killed, exclusive": lambda: program_killed(cluster, "only", "sandbox", exclusive=True),
-                "machine lost, host timeout 5 s": lambda: machine_lost(cluster, 5),
-                "machine lost, host timeout 60 s": lambda: machine_lost(cluster, 60),
-                f"{MANY_SESSIONS} sessions, from the expiry until all are placed": lambda: many_lost(cluster),
-            }.items():
-                print(f"| {title} | {measure()} |", flush=True)
+    with (
+        tempfile.TemporaryDirectory(prefix="regent-bench-", ignore_cleanup_errors=True) as folder,
+        Cluster.start(regent, Path(folder)) as cluster,
+    ):
+        print("| | time |\n| --- | --- |")
+        for title, measure in {
+            "program killed, without isolation": lambda: program_killed(cluster, "plain", "none"),
+            "program killed, in a sandbox": lambda: program_killed(cluster, "boxed", "sandbox"),
+            "program killed, exclusive": lambda: program_killed(cluster, "only", "sandbox", exclusive=True),
+            "machine lost, host timeout 5 s": lambda: machine_lost(cluster, 5),
+            "machine lost, host timeout 60 s": lambda: machine_lost(cluster, 60),
+            f"{MANY_SESSIONS} sessions, from the expiry until all are placed": lambda: many_lost(cluster),
+        }.items():
+            print(f"| {title} | {measure()} |", flush=True)
 
 
 if __name__ == "__main__":

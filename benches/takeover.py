@@ -17,6 +17,7 @@ import sys
 import tempfile
 import threading
 import time
+from itertools import pairwise
 from pathlib import Path
 from urllib.parse import urlsplit
 from urllib.request import Request, urlopen
@@ -143,7 +144,7 @@ def longest_gap(fault):
     until(lambda: len(successes) >= enough, 0.1)
     done.set()
     client.join()
-    return max(later - earlier for earlier, later in zip(successes, successes[1:]))
+    return max(later - earlier for earlier, later in pairwise(successes))
 
 
 def measure():

@@ -53,7 +53,9 @@ fuzzing.startClient(spec)
 reactor.run()
 
 passed = 0
-for case, result in sorted(json.load(open(folder + "/index.json"))["regent"].items()):
+with open(folder + "/index.json") as index:
+    results = json.load(index)["regent"]
+for case, result in sorted(results.items()):
     if {result["behavior"], result["behaviorClose"]} <= {"OK", "NON-STRICT", "INFORMATIONAL"}:
         passed += 1
     else:
