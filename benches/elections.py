@@ -269,7 +269,9 @@ async def trial(args, cases, setting):
             clusters[system, fault] = system(args, folder, *setting)
             cleanup.push_async_callback(clusters[system, fault].stop)
         await asyncio.gather(*(cluster.start() for cluster in clusters.values()))
-        return dict(zip(cases, await asyncio.gather(*(clusters[case].measure(case[1]) for case in cases))))
+        return dict(
+            zip(cases, await asyncio.gather(*(clusters[case].measure(case[1]) for case in cases)), strict=False)
+        )
 
 
 def median(times):
@@ -285,7 +287,9 @@ async def print_table(args, systems, faults):
     for setting in args.settings:
         trials = [await trial(args, list(itertools.product(systems, faults)), setting) for _ in range(args.trials)]
         for system in systems:
-            latencies, elections, _ = zip(*(results[system, fault] for results in trials for fault in faults))
+            latencies, elections, _ = zip(
+                *(results[system, fault] for results in trials for fault in faults), strict=False
+            )
             cells = [f"{setting[0]} ms", f"{setting[1]} ms", system.name, median(latencies), str(max(elections))]
             cells += [median(results[system, fault][2] for results in trials) for fault in faults]
             print("|", " | ".join(cells), "|", flush=True)

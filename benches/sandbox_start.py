@@ -82,7 +82,7 @@ def main(old, new):
         with contextlib.ExitStack() as stack:
             clusters = [start_cluster(stack, os.path.abspath(regent), uid) for regent in (old, new)]
             rounds = [[measure(api) for api in clusters] for _ in range(WARM_UP + ROUNDS)]
-        before, after = map(statistics.median, zip(*rounds[WARM_UP:]))
+        before, after = map(statistics.median, zip(*rounds[WARM_UP:], strict=False))
         print(f"{name}: {before:.1f} ms, then {after:.1f} ms; ratio {after / before:.2f}")
 
 

@@ -127,14 +127,16 @@ def load(system, listener, _):
                 cluster.api("PATCH", f"sessions/{names[0]}", {"tags": [str(began)]})
                 times.append((time.monotonic() - began) * 1000)
                 time.sleep(0.01)
-            memory = [max(peak, round(megabytes(pid, "Rss"))) for peak, pid in zip(memory, system.servers)]
+            memory = [
+                max(peak, round(megabytes(pid, "Rss"))) for peak, pid in zip(memory, system.servers, strict=False)
+            ]
         return f"median write {statistics.median(times):.1f} ms, slowest {max(times):.0f} ms, nodes {memory} MB"
 
     program = command(3_000, 10**8)
     apply(cluster, command=program, save=False)
     # Two users fill all four slots of the agent.
     cluster.api("POST", "users", OTHER_USER)
-    for name, user in zip(names, ["admin", "other"] * 5):
+    for name, user in zip(names, ["admin", "other"] * 5, strict=False):
         cluster.create(name, "bench", "bench", home=name, user=user)
     _connections = [accept(listener, False) for _ in names]
     os.sync()
@@ -170,7 +172,7 @@ def idle(system, _listener, _):
     time.sleep(2)  # The agent collects its last helper.
     before = sample()
     time.sleep(seconds)
-    entries, used = (now - then for now, then in zip(sample(), before))
+    entries, used = (now - then for now, then in zip(sample(), before, strict=False))
     print(f"{seconds} s: {entries} log entries; the agent and its helpers used {used / seconds:.2%} of a core")
 
 
@@ -266,7 +268,7 @@ def speed(system, listener, _):
     subprocess.run(["restic", "version"], check=True)
     restic("init")
     peer = [restic("backup", home), restic("restore", "latest", "--target", cluster.folder / "restored")]
-    for name, own, other in zip(["save", "restore"], [saved, restored], peer):
+    for name, own, other in zip(["save", "restore"], [saved, restored], peer, strict=False):
         print(f"{name}: {own:.1f} s, restic {other:.1f} s, ratio {own / other:.2f}")
     print(f"one file: {fetched:.2f} s, 1/{restored / fetched:.0f} of the restore")
 

@@ -75,8 +75,8 @@ def main(old, new, rounds=ROUNDS):
             clusters = [start_cluster(stack, regent) for regent in (old, new)]
             entries = [[start(cluster, name, mode, home) for cluster in clusters] for name in "abc"]
             times = [[wake(cluster, "a") for cluster in clusters] for _ in range(WARM_UP + int(rounds))]
-        before, after = map(statistics.median, zip(*times[WARM_UP:]))
-        counts = ", then ".join(str(statistics.median(build)) for build in zip(*entries))
+        before, after = map(statistics.median, zip(*times[WARM_UP:], strict=False))
+        counts = ", then ".join(str(statistics.median(build)) for build in zip(*entries, strict=False))
         print(
             f"{mode}, {home} home: {before:.1f} ms, then {after:.1f} ms; ratio {after / before:.2f}; entries per start: {counts}"
         )

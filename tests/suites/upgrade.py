@@ -124,7 +124,9 @@ class Cluster:
 
     def check(self, version):
         goals = [len(names) + WRITES for names in self.acknowledged]
-        wait_for("writes through all nodes", lambda: all(len(a) >= b for a, b in zip(self.acknowledged, goals)))
+        wait_for(
+            "writes through all nodes", lambda: all(len(a) >= b for a, b in zip(self.acknowledged, goals, strict=False))
+        )
         # The session starts only if the agent is connected.
         wait_for("the agent", lambda: self.get(self.nodes[0], f"agents/{self.agent['id']}")["status"] == "online")
         self.start_session(version)
