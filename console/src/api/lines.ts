@@ -60,7 +60,7 @@ export async function* serverEvents(
 }
 
 async function within<T>(ms: number, result: Promise<T>): Promise<T> {
-  let timer;
+  let timer: ReturnType<typeof setTimeout> | undefined;
   const silence = new Promise<never>((_, reject) => {
     timer = setTimeout(() => reject(new Error(`no data for ${ms} ms`)), ms);
   });

@@ -26,7 +26,9 @@ export function SavedFiles({ home, snapshot }: { home: Home; snapshot: string })
       .then((response) => response.json())
       .then((found: SavedFolder) => isShown && setListing(found))
       .catch((failure: Error) => isShown && setError(failure.message));
-    return () => void (isShown = false);
+    return () => {
+      isShown = false;
+    };
   }, [home.id, snapshot, folder]);
 
   const fetchEntry = async (name: string, kind: string) => {

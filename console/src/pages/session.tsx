@@ -28,7 +28,10 @@ export function SessionPage({ name }: { name: string }) {
   useEffect(() => {
     const stop = new AbortController();
     read<Session>(`/sessions/${encodeURIComponent(name)}`, stop.signal).then(
-      (session) => (setDetails(session), setError('')),
+      (session) => {
+        setDetails(session);
+        setError('');
+      },
       (failure) => failure instanceof ApiProblem && setError(failure.message),
     );
     return () => stop.abort();

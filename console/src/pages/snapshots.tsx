@@ -42,7 +42,8 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
     let received = 0;
     const counter = new TransformStream<Uint8Array, Uint8Array>({
       transform(piece, output) {
-        setStatus(`Downloaded ${bytes((received += piece.length))}`);
+        received += piece.length;
+        setStatus(`Downloaded ${bytes(received)}`);
         output.enqueue(piece);
       },
     });

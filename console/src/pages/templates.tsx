@@ -172,7 +172,10 @@ function Editor({ name }: { name?: string }) {
             rows={20}
             spellcheck={false}
             value={text}
-            onInput={(event) => (setText(event.currentTarget.value), setWarnings(null))}
+            onInput={(event) => {
+              setText(event.currentTarget.value);
+              setWarnings(null);
+            }}
           />
         </label>
         <div class="actions">

@@ -95,7 +95,8 @@ function run(session: string, command: string[]): Promise<string | null> {
     let size = 0;
     const execution = new Execution(session, command, false, {
       output: (data, isError) => {
-        if ((size += data.length) > MAX_OUTPUT) {
+        size += data.length;
+        if (size > MAX_OUTPUT) {
           execution.close();
           return reject(new Error(`The session printed more than ${bytes(MAX_OUTPUT)}. Use the terminal.`));
         }

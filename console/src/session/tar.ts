@@ -15,7 +15,11 @@ export interface TarFile {
 export async function receive(body: ReadableStream<Uint8Array>, limit: number): Promise<Blob> {
   let size = 0;
   const counter = new TransformStream<Uint8Array, Uint8Array>({
-    transform: (chunk, next) => ((size += chunk.length) > limit ? next.terminate() : next.enqueue(chunk)),
+    transform(chunk, next) {
+      size += chunk.length;
+      if (size > limit) next.terminate();
+      else next.enqueue(chunk);
+    },
   });
   const broken = () => Promise.reject(new Error('The download broke off. "regent session cp" shows the cause.'));
   const archive = await new Response(body.pipeThrough(counter)).blob().catch(broken);

@@ -67,7 +67,7 @@ export function Terminal({ session, focused }: { session: Session; focused: bool
 
 /** Connects a terminal to a new shell. Returns a function that ends both. */
 async function connect(session: string, area: HTMLElement, ended: (text: string) => void): Promise<() => void> {
-  let xterm;
+  let xterm: typeof import('./xterm');
   try {
     xterm = await import('./xterm');
   } catch {
@@ -84,6 +84,7 @@ async function connect(session: string, area: HTMLElement, ended: (text: string)
   terminal.onBinary((text) => shell.write(Uint8Array.from(text, (c) => c.charCodeAt(0))));
   terminal.onResize(({ cols, rows }) => shell.resize(cols, rows));
   shell.onOpen(() => shell.resize(terminal.cols, terminal.rows));
+  // biome-ignore lint/suspicious/noFocusedTests: this `fit` resizes the terminal, and is no test
   const observer = new ResizeObserver(() => fit());
   observer.observe(area);
   terminal.focus();

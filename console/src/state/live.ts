@@ -30,6 +30,7 @@ export const memberChanges = signal(0);
 export const homeChanges = signal(0);
 
 interface Source {
+  // biome-ignore lint/suspicious/noExplicitAny: each source has its own type of record
   collection: Collection<any>;
   /** Paths of the lists. Commands have one list for each status that a page shows. */
   paths: string[];
@@ -165,6 +166,7 @@ async function load(source: Source, signal: AbortSignal): Promise<void> {
     do {
       const query = new URLSearchParams({ limit: `${cursor ? PAGE : FIRST_PAGE}`, ...(cursor && { cursor }) });
       const list = `${path}${path.includes('?') ? '&' : '?'}${query}`;
+      // biome-ignore lint/suspicious/noExplicitAny: the field with the records differs between sources
       const page = await readAt<any>(list, signal).catch(() => null);
       if (signal.aborted) return;
       if (!page) {

@@ -133,9 +133,10 @@ function styleOf<T>(column: Column<T>, records: readonly T[]) {
     for (const line of linesOf(column, record)) if (line.length > longest.length) longest = line;
   }
   ruler ??= document.createElement('canvas').getContext('2d')!;
-  const width = (text: string, pixels: number) => (
-    (ruler!.font = `${pixels}px system-ui, sans-serif`), ruler!.measureText(text).width
-  );
+  const width = (text: string, pixels: number) => {
+    ruler!.font = `${pixels}px system-ui, sans-serif`;
+    return ruler!.measureText(text).width;
+  };
   const needed = Math.max(width(longest, 14) + (column.extra ?? 0), width(String(column.title), 12) + ARROW);
   return {
     flex: `1 1 ${column.class?.includes('name') ? HEAD_START : 0}px`,

@@ -91,7 +91,8 @@ await test(
     const address = await new Promise((resolve, reject) => {
       let printed = '';
       login.child.stderr.on('data', (text) => {
-        const found = /open (\S+) /.exec((printed += text));
+        printed += text;
+        const found = /open (\S+) /.exec(printed);
         if (found) resolve(found[1]);
       });
       login.catch(reject);

@@ -89,7 +89,9 @@ await test('visitor', async (page, context) => {
   // The page sends its tab to a terminal. The tab has no copy of the token, and no shell starts without a click.
   const sockets = [];
   tab.on('websocket', (socket) => sockets.push(socket.url()));
-  await tab.evaluate((address) => void (location.href = address), `${home}sessions/victim/terminal`);
+  await tab.evaluate((address) => {
+    location.href = address;
+  }, `${home}sessions/victim/terminal`);
   await tab.getByRole('button', { name: 'Connect' }).waitFor();
   assert.doesNotMatch(await tab.evaluate(() => JSON.stringify(sessionStorage)), /regent_/);
   assert.deepEqual(sockets, []);

@@ -99,7 +99,9 @@ async function transferFiles(tab) {
   // The message about the upload can stay, and would cover the star.
   await program(tab)
     .locator('.notification-close-button')
-    .evaluateAll((buttons) => buttons.forEach((button) => button.click()));
+    .evaluateAll((buttons) => {
+      for (const button of buttons) button.click();
+    });
   await program(tab).locator('.toggle-handle').click();
 }
 
