@@ -6,7 +6,7 @@ use std::process::Command;
 use regent_harness::regent;
 use serde_json::Value;
 
-/// Generated clients name their functions after the ids. So `operations.txt` may only gain lines.
+/// Generated clients name their functions after the ids. So from the first release on, `operations.txt` may only gain lines.
 #[test]
 fn ids_of_operations_are_unique_and_stable() {
     let printed = Command::new(regent())

@@ -16,7 +16,7 @@ set -euo pipefail
 [ -n "${IS_UNSHARED-}" ] ||
     exec env -i PATH=/usr/sbin:/usr/bin IS_UNSHARED=1 unshare --uts --mount sh -ec 'hostname frozen; exec "$@"' - "$0" "$@"
 regent=$(realpath "${1:?usage: freeze.sh BINARY FOLDER}")
-mkdir "${2:?usage: freeze.sh BINARY FOLDER}" # fails if it exists: frozen files never change
+mkdir "${2:?usage: freeze.sh BINARY FOLDER}" # fails if it exists: the files of a published release never change
 out=$(realpath "$2")
 work=$(mktemp -d /tmp/frozen.XXXXXX)
 cd "$work"

@@ -1,5 +1,5 @@
-//! Fixes the bytes of Raft's messages. If a test fails, nodes of two versions no longer understand each other: change the
-//! conversion, not the bytes.
+//! Fixes the bytes of Raft's messages. If a test fails, nodes of two versions no longer understand each other. From the
+//! first release on, change the conversion, not the bytes.
 
 use std::collections::BTreeMap;
 
