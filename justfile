@@ -8,6 +8,10 @@ verify:
 test *ARGS:
     tests/run.sh {{ARGS}}
 
+# Run all long suites, or those named, and print a table. `just suites --continue` resumes after an interruption.
+suites *ARGS:
+    tests/suites/run.sh {{ARGS}}
+
 # Apply automatic fixes: format and clippy.
 fix:
     cargo fmt --all
@@ -17,10 +21,6 @@ fix:
 # (docs/internals/testing-faults.md).
 faults *ARGS:
     REGENT_TEST_FAULTS="{{ARGS}}" cargo test --locked --test blackbox suites::faults::long -- --ignored --nocapture
-
-# Run every kind of fault once, and prove that the checkers detect broken rules; about 15 minutes.
-fault-proofs:
-    tests/suites/run.sh faults
 
 # Upgrade and downgrade a cluster under load, between this tree and OLD: a git revision, or the path of its binary.
 upgrade-test OLD NEW="target/debug/regent":
@@ -49,10 +49,6 @@ simulate-availability *ARGS="--seeds 10":
     for environment in 0:0 300:0 20:100 0:200 300:200 1000:0 1000:200; do \
         cargo run --release --locked -p regent-simulation --bin simulate -- --availability $environment {{ARGS}} || exit; \
     done
-
-# Prove that the simulation detects the broken rules that need many seeds; some minutes. The suite `consensus` has the others.
-simulate-faults:
-    tests/suites/run.sh simulation
 
 # Run the property tests with new random seeds, and stop at the first failure.
 properties ROUNDS="20":
@@ -117,10 +113,6 @@ docs:
 # Start three nodes and an agent on this machine.
 dev *ARGS:
     cargo run -- dev {{ARGS}}
-
-# Test the Kubernetes runtime on a real cluster, and record the result for CI (tests/suites/run.sh); 8 minutes.
-test-kubernetes:
-    tests/suites/run.sh kubernetes
 
 # Build the files of a release in target/packages, for amd64 and arm64 or one of them (docs/internals/releasing.md).
 release *ARCHITECTURES:

@@ -1,4 +1,4 @@
-# Runs every suite, whatever tests/suites/passed.txt says: each night, on request, and before a release.
+# Runs all suites side by side: each night, on request, and before a release.
 name: Suites
 
 on:

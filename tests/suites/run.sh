@@ -1,571 +1,121 @@
 #!/usr/bin/env bash
-# Runs suites: tests that take minutes. After a suite has passed, passed.txt records a hash of the files that it covers. CI
-# runs a suite only if that hash differs, so commit passed.txt together with the change. GitHub runs all suites nightly.
+# Runs suites one after the other, and prints a table of their results. Fails unless all have passed.
 #
-#   tests/suites/run.sh NAME...      run these suites
-#   tests/suites/run.sh --changed    run the suites whose files changed since they passed
-#   tests/suites/run.sh --list       print the names of all suites
+#   tests/suites/run.sh [NAME...]               run these suites [default: all]
+#   tests/suites/run.sh --continue [NAME...]    skip those that have already passed or failed
+#   tests/suites/run.sh --list                  print the names of all suites
 #
-# Suites:
-#   bench        the load generator, briefly
-#   consensus    simulated clusters on slow disks and networks, and broken rules that the simulation must detect
-#   console      the web console in a real browser; makes the screenshots in docs/images
-#   desktop      desktop, browser, JupyterLab and code-server on each runtime, in a real browser; only nightly. Takes
-#                REGENT_TEST_BINARY, and words such as `docker` or `sandbox:browser,editor` as REGENT_TEST_CASES
-#   docker       the agent's runtime on a real engine; homes, saves and limits of containers
-#   docker_new   the suite `docker` on Docker 28 or later; only nightly
-#   electors     candidates in Rust, Go and Python compete for one lease under faults
-#   engines      the agent on Docker; compose, Swarm and systemd as deploy/ ships them
-#   failover     exclusive sessions under faults of machines, networks and nodes
-#   faults       every kind of fault on real processes, and broken rules that the checkers must detect; only nightly
-#   go           the Go client against a real cluster; REGENT_TEST_BINARY selects another build of regent
-#   helm         the Helm chart on a real cluster; takes REGENT_TEST_BINARY
-#   kubernetes   the agent's runtime on a real cluster
-#   machines     homes on three separate machines, which are drained, rebooted, damaged, destroyed and replaced
-#   openapi      validates the OpenAPI document; generated requests, and generated clients in Python and TypeScript
-#   pauses       the first tier beside two busy loops, while its processes are stopped again and again; only nightly
-#   problems     the table of faults: the status names each one, and its advice ends it
-#   proxies      nginx and Caddy as deploy/ ships them, while nodes fail; takes REGENT_TEST_BINARY
-#   python       the Python client and its adapters against a real cluster; takes REGENT_TEST_BINARY too
-#   readme       the two commands of the README and its tour, with the default features; only nightly
-#   release      packages the program, then installs and starts each file; lints the workflows. Takes REGENT_TEST_BINARY, or
-#                a folder with finished files as REGENT_TEST_PACKAGES
-#   sandbox      git, pip, npm and Java in a sandbox, with and without root
-#   saves        saves of homes in a bucket of Garage, of busy programs, and with a fault at each step of a move
-#   set_up       init, join and leave on machines with systemd: replacement, new keys, 800 days, ACME, kills and a restore.
-#                Takes names from tests/suites/set_up/run.py as REGENT_TEST_CASES, and REGENT_TEST_BINARY. The cases that
-#                move the clock need a dynamically linked binary, for libfaketime
-#   simulation   broken rules that the simulation needs many seeds to detect; only nightly
-#   site         builds the documentation in target/site/html; checks its links, its table of contents and its length
-#   streams      the shipped templates, in a real browser and also behind nginx and Caddy; transfers of a GiB
-#   team         follows docs/operate/team.md and routine.md on machines with systemd, and in a real browser; takes REGENT_TEST_BINARY
-#   vm           the deb on Debian 13 in qemu: limits, upgrade, firewall, reboot and power cut; only nightly. Takes
-#                REGENT_TEST_BINARY, and names from tests/suites/vm/cases as REGENT_TEST_CASES
-#   windows      the client commands for Windows under Wine, against a node with TLS; only nightly. Takes REGENT_TEST_BINARY
-#   year         a year of thirty users on three machines, with random faults; only nightly. Takes arguments of
-#                tests/suites/year/run.py, such as `--seed 7`, as REGENT_TEST_CASES
-# shellcheck disable=SC2016,SC2030,SC2031 # Each suite sets its variables only in its own subshell.
+# docs/internals/testing.md describes the suites and the results, and suite.sh has their commands. Each run of a suite leaves
+# a log in target/suites/HASH, and appends its row of the table to the file `results` there.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 
-records=tests/suites/passed.txt
-# Tests transfer a GiB, and not an eighth of it as in `cargo test`.
-export REGENT_FULL_TRANSFERS=1
+# Seconds for an interrupted suite to remove its machines and mounts.
+cleanup_timeout=60
 
 main() {
-  local name
+  local continues=false name
   case ${1-} in
-    --list) names ;;
-    --changed)
-      for name in $(names); do
-        if has_changed "$name"; then run "$name"; fi
-      done
-      ;;
-    *)
-      [ $# != 0 ] || usage
-      for name; do names | grep -qxF -- "$name" || usage; done
-      for name; do run "$name"; done
-      ;;
+    --list) names; return ;;
+    --continue) continues=true; shift ;;
   esac
+  for name; do grep -qxF -- "$name" <(names) || usage; done
+  selected=("$@")
+  [ $# != 0 ] || mapfile -t selected < <(names)
+
+  inputs=$(hash_inputs)
+  folder=target/suites/$inputs
+  mkdir -p "$folder"
+  touch "$folder/results"
+  trap interrupt HUP INT TERM
+  for name in "${selected[@]}"; do
+    if $continues && [[ $(last_row "$name") =~ \ (passed|FAILED|FLAKY)\  ]]; then continue; fi
+    run "$name"
+  done
+  print_table
 }
 
+names() { tests/suites/suite.sh --list; }
+
 usage() {
-  sed -n '/^#   tests/s/^#   /usage: /p' "$0" >&2
+  sed -n '/^#   tests/s/^#   /usage: /p' tests/suites/run.sh >&2
   echo "suites: $(names | xargs)" >&2
   exit 2
 }
 
-names() { compgen -A function suite_ | sed 's/^suite_//'; }
-
-# Sets `covers` to the files of a suite, and `packages` to a pattern of the crates whose behaviour it shows. A path also covers
-# the module file beside it. Suites that cover nothing run only nightly.
-select_covered() {
-  covers=() packages=
-  case $1 in
-    bench) covers=(benches/load) ;;
-    consensus)
-      covers=(crates/{raft/src,server/src/{leader,leases},client/src/guard,agent/src/control}
-        crates/state/src/{apply,faults,sessions/{exclusive,hosts},store/snapshot} tests/{simulation,support/history})
-      packages='openraft'
-      ;;
-    console) covers=(console crates/server/src/{sign_in,http/{console,sign_in},streams/browser} tests/suites/console) ;;
-    docker)
-      covers=(crates/agent-docker crates/{linux,runtime}/src crates/agent/src/{disk,saves} tests/suites/docker
-        tests/blackbox/{disk,homes,saves}.rs tests/support/{docker,harness/src/docker})
-      packages='bollard|bollard-stubs'
-      ;;
-    electors)
-      covers=(clients/go/{go.mod,client.go,clock_linux.go,elector.go,guard.go,leadership.go}
-        clients/python/src/regent_client/_{blocking,guard,leadership,transport}.py
-        crates/client/src/{acquire,clock,elector,guard} tests/suites/electors)
-      ;;
-    engines)
-      covers=(crates/agent-docker/{src,tests/docker/suites} deploy/{compose,image,swarm,systemd} tests/{blackbox,suites}/engines
-        tests/support/{docker,harness/src/sessions,systemd})
-      packages='bollard|bollard-stubs'
-      ;;
-    failover)
-      covers=(crates/agent/src/{execute/exclusive,host_lease} crates/agent-docker/src/exclusive crates/agent-process/src/{guard,sandbox.rs,shim}
-        crates/linux/src/{deadlines,permits,watchdog} crates/state/src/sessions/{exclusive,hosts,lifecycle,loss_policy,placement}
-        tests/blackbox/exclusive tests/suites/failover tests/support/harness/src/{copies,disk})
-      ;;
-    go) covers=(clients/{go,vectors} crates/server/src/{leases,http/leases} crates/types/src/lease) ;;
-    helm) covers=(deploy/{helm,image/Containerfile,kubernetes} tests/suites/helm tests/support/kubernetes/cluster.sh) ;;
-    kubernetes)
-      covers=(crates/agent-kubernetes crates/runtime/src/{conformance,exec,lib,spec} deploy/kubernetes tests/suites/kubernetes
-        tests/blackbox/engines/{cluster,scenarios} tests/support/{docker/add-root-init.sh,harness/src/sessions,kubernetes})
-      packages='kube|kube-client|kube-core|kube-runtime|k8s-openapi'
-      ;;
-    machines)
-      covers=(crates/server/src/{status/{saves,tolerance},stores,timers/{manifests,mirrors,stores}} crates/state/src/homes/saves/{manifests,stores}
-        crates/state/src/sessions/sleep tests/suites/machines tests/support/harness/src/{machine,team})
-      ;;
-    openapi)
-      covers=(crates/server/src/{api/openapi,http,streams} crates/types/src tests/suites/openapi)
-      packages='utoipa|utoipa-gen'
-      ;;
-    problems) covers=(crates/server/src/{problems,status} crates/dial/src/resolver crates/agent-docker/src/separation tests/suites/problems) ;;
-    proxies) covers=(deploy/proxy tests/suites/proxies) ;;
-    python)
-      covers=(clients/{python,vectors} crates/server/src/streams/{exec,files,log,port}
-        crates/types/src/{event,exec,lease,problem,session})
-      ;;
-    release)
-      covers=(.github Cargo.lock console/package-lock.json deploy/{image,release,systemd} docs/operate/install-systemd.md
-        tests/suites/release.sh)
-      ;;
-    sandbox) covers=(crates/agent-process/{src/{cgroup,engine/launch,sandbox,signals},tests/process/{probes,suites}}) ;;
-    saves)
-      covers=(crates/{agent,agent-process}/src/saves crates/saves/src crates/server/src/{stores,timers/stores}
-        crates/state/src/{homes/saves,sessions/transfers} tests/suites/saves)
-      packages='object_store|rustic_core'
-      ;;
-    set_up)
-      covers=(crates/cli/src/{machine,server/first_start} crates/commands/src/join_token crates/server/src/{browser_access,renewal}
-        crates/state/src/machines crates/tls/src deploy/systemd tests/suites/set_up)
-      packages='instant-acme|rcgen'
-      ;;
-    site)
-      mapfile -t covers < <(git ls-files --cached --others --exclude-standard '*.md' ':!docs')
-      covers+=(docs tests/suites/site)
-      ;;
-    streams)
-      covers=(crates/agent/src/{logs,streams} crates/commands/src/{files,os/unix,commands/{copy,port_forward}} crates/runtime/src/saved_logs
-        crates/server/src/{relay,streams} crates/stream deploy/{proxy,templates} tests/suites/streams)
-      packages='hyper|hyper-util|tokio-tungstenite|tungstenite'
-      ;;
-    team) covers=(crates/cli/src/machine deploy/{systemd,templates/{install.sh,jupyterlab.yaml}} docs/operate/{routine,team}.md tests/suites/team) ;;
-  esac
-}
-
-# Prints the line of a suite for passed.txt, or nothing if the suite covers no files.
-record_of() {
-  local covers packages path hash
-  select_covered "$1"
-  [ ${#covers[@]} != 0 ] || return 0
-  for path in "${covers[@]}"; do
-    [ -e "$path" ] || [ -e "$path.rs" ] || { echo "the suite $1 covers $path, which does not exist; update $0" >&2; exit 1; }
-  done
-  hash=$(
-    git ls-files -z --cached --others --exclude-standard -- "${covers[@]}" "${covers[@]/%/.rs}" | LC_ALL=C sort -z |
-      xargs -0 sha256sum || exit
-    [ -z "$packages" ] || grep -E -A 1 "^name = \"($packages)\"" Cargo.lock
-  ) || exit
-  echo "$1 $(sha256sum <<< "$hash" | cut -d ' ' -f 1)"
-}
-
-has_changed() {
-  local record
-  record=$(record_of "$1") || exit
-  [ -n "$record" ] && ! grep -qxF "$record" "$records"
+# Prints a hash of the source tree, the variables REGENT_TEST_*, and the prebuilt files that they name.
+hash_inputs() {
+  {
+    # The suite `console` rewrites its screenshots. Git also lists deleted files, which sha256sum cannot read.
+    git ls-files -z --cached --others --exclude-standard ':!docs/images/console-*.png' | LC_ALL=C sort -z |
+      { xargs -0 sha256sum 2> /dev/null || true; } || exit
+    env | sed -n '/^REGENT_TEST_/p' | LC_ALL=C sort
+    for path in "${REGENT_TEST_BINARY-}" "${REGENT_TEST_PACKAGES-}"; do
+      [ -z "$path" ] || find -L "$path" -type f -exec cksum {} + || exit
+    done
+  } | sha256sum | cut -c 1-12
 }
 
 run() {
-  local record others
-  record=$(record_of "$1")
-  echo "== suite $1"
-  # In a subshell, so that its variables do not reach the next suite.
-  ("suite_$1")
-  # A run of only some cases is not recorded.
-  [ -n "$record" ] && [ -z "${REGENT_TEST_CASES-}" ] || return 0
-  others=$(sed "/^$1 /d" "$records")
-  printf '%s\n' "$others" "$record" | LC_ALL=C sort > "$records"
-}
-
-# Runs the tests in Rust that a filter of nextest selects. Fails if it selects none.
-run_tests() { tests/run.sh --profile suites --test-threads "$1" --filterset "$2"; }
-
-# Builds target/debug/regent as the tests do, so that a build for them is used again.
-build() { tests/run.sh --test blackbox --no-run; }
-
-install_packages() { tests/support/install.sh "$@"; }
-
-suite_kubernetes() {
-  install_packages openssh-client postgresql
-  tests/support/kubernetes/cluster.sh install
-  tests/run.sh --no-run
-  tests/support/kubernetes/cluster.sh run -- \
-    tests/run.sh --profile suites --test-threads 9 --filterset 'binary(kubernetes) or test(/^suites::kubernetes::/)'
-}
-
-suite_helm() {
-  install_packages binutils docker.io prometheus python3-yaml util-linux
-  tests/support/kubernetes/cluster.sh install
-  local tools=$PWD/target/helm
-  if [ ! -e "$tools/complete" ]; then
-    rm -rf "$tools"
-    CONDA_PKGS_DIRS=$tools/downloads MAMBA_REGISTER_ENVS=false micromamba create --yes --quiet --root-prefix "$tools/downloads" \
-      --prefix "$tools/conda" --override-channels --channel conda-forge kubernetes-helm=4 coredns
-    rm -rf "$tools/downloads"
-    touch "$tools/complete"
+  local name=$1 start=$SECONDS attempt=1 log result
+  while [ -e "$folder/$name.$attempt.log" ]; do attempt=$((attempt + 1)); done
+  log=$folder/$name.$attempt.log
+  echo "== suite $name"
+  echo "$name UNFINISHED 0 $log" >> "$folder/results"
+  if ! logged "$log" tests/suites/suite.sh "$name"; then
+    result=FAILED
+  elif [ "$(hash_inputs)" != "$inputs" ]; then
+    result=STALE
+  elif grep -q "^$name FAILED " "$folder/results"; then
+    result=FLAKY
+  else
+    result=passed
   fi
-  export PATH="$tools/conda/bin:$PATH"
-  tests/suites/helm/render.sh
-  [ -n "${REGENT_TEST_BINARY-}" ] || build
-  REGENT_TEST_BINARY=$(realpath "${REGENT_TEST_BINARY:-target/debug/regent}")
-  export REGENT_TEST_BINARY
-  # Not below target, because the paths of Docker's sockets must be short. It remains after a failure.
-  local work
-  work=$(mktemp -d -t regent-helm.XXXXXX)
-  tests/suites/helm/images.sh "$work"
-  tests/support/kubernetes/cluster.sh run -- tests/suites/helm/cases.sh "$work"
-  rm -r "$work"
+  echo "$name $result $((SECONDS - start)) $log" >> "$folder/results"
 }
 
-suite_docker() {
-  install_packages busybox-static docker.io gcc iproute2 iptables libc6-dev nftables procps python3 runsc util-linux
-  # The longest tests of the runtime are in the suite `engines`.
-  local skipped='^suites::'
-  # The engine of Debian 12 has no CDI.
-  [ -n "${REGENT_TEST_DOCKER_BIN-}" ] || skipped+='|^gpus::cdi_'
-  run_tests "${1:-4}" "test(/^suites::docker::/) or (binary(docker) and not test(/$skipped/))"
+# Runs a command in its own process group, appends its output to a log, and shows it. Unlike `tee`, this does not wait for
+# processes that a failed suite leaves behind.
+logged() {
+  local log=$1 size status=0
+  shift
+  touch "$log"
+  size=$(wc -c < "$log")
+  set -m
+  env --default-signal=INT "$@" < /dev/null >> "$log" 2>&1 &
+  group=$!
+  set +m
+  tail --bytes "+$((size + 1))" --follow --sleep-interval 0.1 --pid "$group" "$log" &
+  wait "$group" || status=$?
+  group=
+  wait
+  return "$status"
 }
 
-suite_docker_new() {
-  tests/support/docker/download.sh target/docker-new
-  export REGENT_TEST_DOCKER_BIN=$PWD/target/docker-new/bin
-  "$REGENT_TEST_DOCKER_BIN/dockerd" --version
-  # This engine compresses the image of the agent's program, which keeps a core busy in each test.
-  suite_docker 2
-}
-
-suite_engines() {
-  install_packages bsdutils bubblewrap busybox-static docker-compose docker.io iproute2 iptables procps python3 slirp4netns \
-    systemd util-linux
-  # Each test runs a whole deployment.
-  run_tests 2 'test(/^suites::engines::/) or binary(docker) and test(/^suites::/)'
-}
-
-suite_failover() {
-  install_packages bubblewrap slirp4netns iproute2 iptables e2fsprogs docker.io busybox-static python3
-  run_tests 7 'test(/^suites::failover::/)'
-}
-
-suite_sandbox() {
-  install_packages bubblewrap ca-certificates default-jdk-headless git iproute2 openssh-server openssl python3-venv slirp4netns
-  [ -x /usr/bin/npm ] || install_packages nodejs npm
-  run_tests 2 'binary(process) and test(/^suites::/)'
-}
-
-suite_saves() {
-  install_packages bubblewrap busybox-static docker.io iproute2 iptables python3 restic slirp4netns util-linux
-  local garage=$PWD/target/garage
-  if [ ! -x "$garage/bin/garage" ]; then
-    CONDA_PKGS_DIRS=$garage.downloads MAMBA_REGISTER_ENVS=false micromamba create --yes --quiet \
-      --root-prefix "$garage.downloads" --prefix "$garage" --override-channels --channel conda-forge garage=2
-    rm -rf "$garage.downloads"
+# Ends the running suite, which stays unfinished.
+interrupt() {
+  trap '' HUP INT TERM
+  if [ -n "${group-}" ] && kill -INT -- "-$group"; then
+    timeout "$cleanup_timeout" tail --follow --pid "$group" /dev/null > /dev/null || true
+    kill -KILL -- "-$group" 2> /dev/null || true
   fi
-  PATH=$garage/bin:$PATH run_tests 3 'test(/^suites::saves::/)'
+  print_table || true
+  echo "interrupted; to run the rest, repeat the command with --continue before the names" >&2
+  exit 130
 }
 
-suite_machines() {
-  install_packages bubblewrap e2fsprogs iproute2 iptables procps restic slirp4netns util-linux
-  run_tests 3 'test(/^suites::machines::/)'
-}
+last_row() { grep "^$1 " "$folder/results" | tail -n 1 || echo "$1 UNFINISHED 0 -"; }
 
-suite_readme() {
-  local start=$SECONDS output pid
-  # Cargo replaces itself with the program.
-  exec {output}< <(exec cargo run --locked -- dev --http-port 0)
-  pid=$!
-  grep --max-count 1 '^ready ' <&"$output"
-  kill "$pid"
-  wait "$pid"
-  echo "cargo run -- dev: $((SECONDS - start)) s"
-  install_packages curl jq procps
-  tests/suites/readme.sh target/debug/regent
-  start=$SECONDS
-  unset REGENT_FULL_TRANSFERS
-  cargo test --workspace --locked --config "target.'cfg(unix)'.runner = '$PWD/tests/support/bare.sh'"
-  echo "cargo test --workspace: $((SECONDS - start)) s"
-  cargo clippy --workspace --all-targets --locked -- -D warnings
-}
-
-suite_pauses() {
-  install_packages python3
-  unset REGENT_FULL_TRANSFERS
-  cargo test --workspace --locked --no-run
-  tests/support/pauses.py cargo test --workspace --locked --no-fail-fast
-}
-
-suite_faults() {
-  install_packages iproute2 iptables libfaketime strace
-  run_tests 1 'test(/^suites::faults::/)'
-}
-
-suite_consensus() {
-  run_tests 2 'binary(simulation) and test(/^(availability|faults)::/)'
-}
-
-suite_simulation() {
-  # With optimisation, because it runs hundreds of seeds.
-  cargo nextest run --locked --release --package regent-simulation --profile suites --run-ignored all
-}
-
-suite_streams() {
-  install_packages chromium chromium-driver tigervnc-standalone-server novnc websockify xterm nginx caddy python3-venv \
-    postgresql bubblewrap slirp4netns
-  local jupyter=$PWD/target/jupyter editor=$PWD/target/code-server
-  if [ ! -x "$editor/bin/code-server" ]; then
-    # Debian has no package of it.
-    CONDA_PKGS_DIRS=$editor.downloads MAMBA_REGISTER_ENVS=false micromamba create --yes --quiet \
-      --root-prefix "$editor.downloads" --prefix "$editor" --override-channels --channel conda-forge 'code-server=4.114'
-    rm -rf "$editor.downloads"
-  fi
-  if [ ! -x "$jupyter/bin/jupyter" ]; then
-    # Debian's interpreter, because sessions run as users who cannot read one in the home directory of root.
-    /usr/bin/python3 -m venv "$jupyter"
-    "$jupyter/bin/pip" install -q --disable-pip-version-check 'notebook==7.*'
-  fi
-  local autobahn=$PWD/target/autobahn
-  if [ ! -x "$autobahn/bin/wstest" ]; then
-    # The Autobahn test suite needs Python 2.7, which Debian no longer has.
-    CONDA_PKGS_DIRS=$autobahn.downloads MAMBA_REGISTER_ENVS=false micromamba create --yes --quiet \
-      --root-prefix "$autobahn.downloads" --prefix "$autobahn" --override-channels --channel conda-forge python=2.7 pip
-    rm -rf "$autobahn.downloads"
-    CFLAGS=-O0 "$autobahn/bin/pip" install -q --disable-pip-version-check 'autobahntestsuite==25.10.1'
-  fi
-  export REGENT_TEST_AUTOBAHN=$autobahn/bin/python
-  export PATH="$jupyter/bin:$editor/bin:$PATH"
-  run_tests 2 'test(/^suites::streams::/) or test(/^session_(failover::|programs::programs_run)/)'
-}
-
-suite_desktop() {
-  install_packages bubblewrap busybox-static curl dnsmasq-base docker.io iproute2 iptables mmdebstrap slirp4netns util-linux
-  command -v npm > /dev/null || install_packages nodejs npm
-  deploy/templates/install.sh browser code-server desktop jupyterlab
-  [ -n "${REGENT_TEST_BINARY-}" ] || build
-  local tools=target/desktop word runtime cases
-  [ -d $tools/node_modules/pngjs ] || npm install --prefix $tools --ignore-scripts --no-audit --no-fund playwright-core@1.66 pngjs@7
-  for word in ${REGENT_TEST_CASES:-sandbox docker kubernetes}; do
-    IFS=: read -r runtime cases <<< "$word"
-    [[ $runtime != docker && $runtime != kubernetes ]] || tests/suites/desktop/image.sh $tools
-    [ "$runtime" != kubernetes ] || tests/support/kubernetes/cluster.sh install
-    REGENT_TEST_BINARY=${REGENT_TEST_BINARY:-target/debug/regent} tests/suites/desktop/run.sh "$runtime" ${cases:+"$cases"}
+print_table() {
+  local name result seconds log status=0
+  printf '\n%-12s %-10s %7s  %s\n' suite result time log
+  for name in "${selected[@]}"; do
+    read -r _ result seconds log <<< "$(last_row "$name")"
+    printf '%-12s %-10s %4d:%02d  %s\n' "$name" "$result" $((seconds / 60)) $((seconds % 60)) "$log"
+    [ "$result" = passed ] || status=1
   done
+  return "$status"
 }
 
-suite_problems() {
-  install_packages busybox-static docker.io iproute2 iptables libfaketime nftables python3 strace util-linux
-  # The mounts of a failed test end with this namespace.
-  unshare --mount tests/run.sh --profile suites --test-threads 6 --success-output immediate --filterset 'test(/^suites::problems::/)'
-}
-
-suite_proxies() {
-  install_packages caddy iproute2 iptables nginx openssl python3 util-linux
-  [ -n "${REGENT_TEST_BINARY-}" ] || build
-  # All processes and networks of the test end with its namespaces.
-  REGENT_TEST_BINARY=$(realpath "${REGENT_TEST_BINARY:-target/debug/regent}") \
-    unshare --net --pid --mount-proc --kill-child /usr/bin/python3 -Bu tests/suites/proxies/cases.py
-}
-
-suite_console() {
-  install_packages chromium python3 tigervnc-standalone-server xterm postgresql
-  # The picture of the catalogue must show templates that can run.
-  deploy/templates/install.sh browser code-server desktop jupyterlab notebook shell
-  export REGENT_CONSOLE=required
-  # The types of the API come from the program.
-  build
-  console/check.sh
-  run_tests 2 'test(/^suites::console::/)'
-}
-
-suite_go() {
-  install_go
-  [ -n "${REGENT_TEST_BINARY-}" ] || build
-  export REGENT_TEST_BINARY=${REGENT_TEST_BINARY:-$PWD/target/debug/regent}
-  gofmt -d clients/go tests/suites/electors
-  # Every command has -race, so that the standard library is compiled once.
-  go -C clients/go vet -race ./...
-  go -C clients/go vet -race clock_other.go
-  go -C clients/go test -race -count 1 .
-}
-
-suite_python() {
-  install_packages python3-venv bubblewrap slirp4netns iproute2 util-linux
-  [ -n "${REGENT_TEST_BINARY-}" ] || build
-  REGENT_TEST_BINARY=$(realpath "${REGENT_TEST_BINARY:-target/debug/regent}")
-  local tools=$PWD/target/python
-  # Debian's interpreter, because sandboxes cannot read one in the home directory of root.
-  [ -x "$tools/bin/pip" ] || /usr/bin/python3 -m venv "$tools"
-  if ! cmp -s clients/python/pyproject.toml "$tools/installed.toml"; then
-    "$tools/bin/pip" install -q --disable-pip-version-check --editable 'clients/python[dev]'
-    cp clients/python/pyproject.toml "$tools/installed.toml"
-  fi
-  (
-    cd clients/python
-    # Sandboxes cannot reach loopback, so the Hub of the tests needs another address. It gets one in a separate network.
-    export PATH="$tools/bin:$PATH" REGENT_TEST_BINARY REGENT_TEST_ADDRESS=192.0.2.1
-    ruff format --check
-    ruff check
-    mypy
-    unshare --net sh -ec 'ip link set lo up; ip address add "$REGENT_TEST_ADDRESS" dev lo; exec timeout -s INT 20m pytest -q'
-  )
-}
-
-suite_openapi() {
-  install_packages python3-venv
-  command -v npm > /dev/null || install_packages nodejs npm
-  build
-  local tools=$PWD/target/openapi
-  if [ ! -e "$tools/complete" ] || [ ! -x "$tools/bin/schemathesis" ]; then
-    /usr/bin/python3 -m venv "$tools"
-    "$tools/bin/pip" install -q --disable-pip-version-check 'openapi-python-client==0.29.*' 'openapi-spec-validator==0.9.*' \
-      'schemathesis==4.*'
-    npm install --prefix "$tools" --ignore-scripts --no-audit --no-fund @types/node@20 openapi-fetch@0.17 openapi-typescript@7 typescript@5
-    touch "$tools/complete"
-  fi
-  export PATH=$tools/bin:$tools/node_modules/.bin:$PATH
-  REGENT_TEST_BINARY=$PWD/target/debug/regent tests/suites/openapi/run.sh "$tools"
-  run_tests 1 'test(/^suites::openapi::/)'
-}
-
-suite_electors() {
-  install_go
-  install_packages iproute2 iptables util-linux python3-venv
-  local tools=$PWD/target/electors
-  [ -x "$tools/bin/pip" ] || /usr/bin/python3 -m venv "$tools"
-  "$tools/bin/pip" install -q --disable-pip-version-check --editable clients/python
-  go -C tests/suites/electors build -race -buildvcs=false -o "$tools/candidate" .
-  # A data race ends the candidate, which fails the test.
-  export GORACE=halt_on_error=1
-  export REGENT_TEST_GO_CANDIDATE=$tools/candidate REGENT_TEST_PYTHON=$tools/bin/python
-  run_tests 1 'test(/^suites::electors::/)'
-}
-
-suite_release() {
-  install_packages binutils bubblewrap busybox-static ca-certificates docker.io iproute2 iptables jq python3-venv qemu-user \
-    slirp4netns systemd util-linux
-  local tools=$PWD/target/release-tests
-  if [ ! -e "$tools/complete" ]; then
-    rm -rf "$tools"
-    CONDA_PKGS_DIRS=$tools/downloads MAMBA_REGISTER_ENVS=false micromamba create --yes --quiet --root-prefix "$tools/downloads" \
-      --prefix "$tools/conda" --override-channels --channel conda-forge actionlint=1.7 kubernetes-helm=4 shellcheck=0.11
-    rm -rf "$tools/downloads"
-    /usr/bin/python3 -m venv "$tools"
-    "$tools/bin/pip" install -q --disable-pip-version-check 'cyclonedx-python-lib[json-validation]==11.*' 'zizmor==1.33.*'
-    touch "$tools/complete"
-  fi
-  [ -n "${REGENT_TEST_BINARY-}${REGENT_TEST_PACKAGES-}" ] || build
-  PATH=$tools/bin:$tools/conda/bin:$PATH \
-    tests/suites/release.sh "${REGENT_TEST_PACKAGES:-${REGENT_TEST_BINARY:-target/debug/regent}}"
-}
-
-suite_set_up() {
-  install_packages bubblewrap chromium curl iproute2 iptables jq libfaketime libnss3-tools openssl pebble procps python3 restic \
-    slirp4netns strace systemd util-linux
-  [ -n "${REGENT_TEST_BINARY-}" ] || build
-  local cases
-  read -ra cases <<< "${REGENT_TEST_CASES-}"
-  /usr/bin/python3 -Bu tests/suites/set_up/run.py "${REGENT_TEST_BINARY:-target/debug/regent}" "${cases[@]}"
-}
-
-suite_site() {
-  command -v python3 > /dev/null || install_packages python3
-  local tools=$PWD/target/site-tools
-  if [ ! -x "$tools/bin/mdbook" ]; then
-    CONDA_PKGS_DIRS=$tools.downloads MAMBA_REGISTER_ENVS=false micromamba create --yes --quiet \
-      --root-prefix "$tools.downloads" --prefix "$tools" --override-channels --channel conda-forge lychee=0.23 mdbook=0.5
-    rm -rf "$tools.downloads"
-  fi
-  PATH=$tools/bin:$PATH tests/suites/site/run.sh
-}
-
-suite_team() {
-  install_packages bubblewrap ca-certificates chromium dnsmasq-base git iproute2 jq libnss-wrapper libnss3-tools openssh-server \
-    openssl procps python3-venv rsync slirp4netns sudo systemd util-linux
-  command -v npm > /dev/null || install_packages nodejs npm
-  [ -n "${REGENT_TEST_BINARY-}" ] || build
-  local tools=$PWD/target/team
-  if [ ! -e "$tools/complete" ]; then
-    /usr/bin/python3 -m venv "$tools"
-    "$tools/bin/pip" download -q --disable-pip-version-check --dest "$tools/wheels" jupyterlab==4.7.0 cowsay==6.1
-    npm install --prefix "$tools" --ignore-scripts --no-audit --no-fund oidc-provider@9.16 playwright-core@1.66
-    touch "$tools/complete"
-  fi
-  tests/suites/team/run.sh "${REGENT_TEST_BINARY:-target/debug/regent}" "$tools"
-}
-
-suite_vm() {
-  install_packages binutils busybox-static e2fsprogs iproute2 jq mmdebstrap openssh-client procps qemu-system-x86 systemd util-linux
-  [ -n "${REGENT_TEST_BINARY-}" ] || build
-  local cases
-  read -ra cases <<< "${REGENT_TEST_CASES-}"
-  tests/suites/vm/run.sh "${REGENT_TEST_BINARY:-target/debug/regent}" "${cases[@]}"
-}
-
-suite_windows() {
-  install_packages gcc-mingw-w64-x86-64-win32 iproute2 python3 util-linux wine wine64
-  [ -n "${REGENT_TEST_BINARY-}" ] || build
-  tests/suites/windows/run.sh "${REGENT_TEST_BINARY:-target/debug/regent}"
-}
-
-suite_year() {
-  install_packages bubblewrap e2fsprogs git iproute2 iptables libfaketime procps python3-matplotlib slirp4netns systemd util-linux
-  # A debug build is too slow, and only a test build can let weeks pass.
-  [ -n "${REGENT_TEST_BINARY-}" ] || cargo build --release --locked --features regent-cli/testing --target-dir target/year/build
-  local live=(unshare --net --mount /usr/bin/python3 -Bu tests/suites/year/run.py "${REGENT_TEST_BINARY:-target/year/build/release/regent}")
-  local arguments fault
-  read -ra arguments <<< "${REGENT_TEST_CASES-}"
-  "${live[@]}" "${arguments[@]}"
-  [ ${#arguments[@]} = 0 ] || return 0
-  for fault in acknowledged-before-synced host-lease-ignored manifests-ignored; do
-    "${live[@]}" --fault "$fault"
-  done
-}
-
-# Installs Go from conda-forge into target/go, because Debian's is too old. The race detector needs a C compiler.
-install_go() {
-  local root=$PWD/target/go
-  install_packages gcc libc6-dev
-  if [ ! -e "$root/complete" ]; then
-    if ! command -v micromamba > /dev/null; then
-      echo "micromamba is missing, which installs Go from conda-forge; see https://mamba.readthedocs.io" >&2
-      exit 1
-    fi
-    rm -rf "$root"
-    CONDA_PKGS_DIRS=$root/downloads MAMBA_REGISTER_ENVS=false micromamba create --yes --quiet \
-      --root-prefix "$root/downloads" --prefix "$root/tools" --override-channels --channel conda-forge go-nocgo=1.26
-    rm -rf "$root/downloads"
-    touch "$root/complete"
-  fi
-  export PATH="$root/tools/bin:$PATH" GOCACHE=$root/cache GOPATH=$root/path GOTOOLCHAIN=local CGO_ENABLED=1
-  # Only for Go: with another CC, Cargo would compile most crates again.
-  go() { CC=gcc command go "$@"; }
-}
-
-# Whether every workload runs, not how fast.
-suite_bench() {
-  install_packages bubblewrap busybox-static etcd-server nginx slirp4netns socat
-  build
-  local regent=$PWD/target/debug/regent
-  (
-    cd benches/load
-    cargo fmt --check
-    cargo clippy --all-targets --locked -- -D warnings
-    cargo test --locked
-    cargo run --locked -- --smoke --regent "$regent"
-  )
-}
-
-main "$@"
+# On one line, because bash reads a script while it runs, and the file may change in the meantime.
+main "$@"; exit

@@ -15,5 +15,5 @@ exec {output}< <(exec "$REGENT_TEST_BINARY" dev --nodes 1 --http-port 0 --stale-
 pid=$!
 trap 'kill "$pid"; wait "$pid"' EXIT
 eval "$(grep --max-count 2 '^export ' <&"$output")"
-timeout 3m python life.py
-timeout 3m node life.mjs
+timeout --foreground 3m python life.py
+timeout --foreground 3m node life.mjs
