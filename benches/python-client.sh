@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Measures the Python client beside the Docker SDK: a new sandbox until the output of its first command, and `exec` of `true`.
-# Requires root, Docker, and the environment of `tests/suites/run.sh python`.
+# Requires root, Docker, and the environment of `tests/support/install.sh python`.
 #
 #   cargo build --release && benches/python-client.sh [ROUNDS]
 #
@@ -9,7 +9,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 export REGENT_TEST_BINARY=${REGENT_TEST_BINARY:-$PWD/target/release/regent} PYTHONPATH=clients/python/tests
-exec target/python/bin/python - "${1:-30}" << 'END'
+exec target/tools/python/venv/bin/python - "${1:-30}" << 'END'
 import collections, contextlib, statistics, subprocess, sys, tempfile, time
 
 import docker

@@ -3,7 +3,7 @@
 
     sudo benches/takeover.py target/release/regent
 
-The program needs the feature `kubernetes`. Run `tests/suites/run.sh helm` once before, which installs the tools.
+The program needs the feature `kubernetes`. Run `tests/support/install.sh helm` once before, which installs the tools.
 
 Five sessions run, and the others are hibernated. Their pods were never scheduled, but only reported as running, which saves
 minutes. A proxy delays everything that the agent sends to the API server, so a new TLS connection is delayed twice.
@@ -202,7 +202,7 @@ def main():
         sys.exit(__doc__)
     else:
         os.environ["REGENT_TEST_BINARY"] = str(Path(sys.argv[1]).resolve())
-        os.environ["PATH"] += f":{ROOT}/target/helm/conda/bin"
+        os.environ["PATH"] += f":{ROOT}/target/tools/helm/conda/bin"
         with tempfile.TemporaryDirectory() as folder:
             run(ROOT / "tests/suites/helm/images.sh", folder)
             cases = [ROOT / "tests/suites/helm/cases.sh", folder, script]

@@ -62,7 +62,9 @@ run() {
   log=$folder/$name.$attempt.log
   echo "== suite $name"
   echo "$name UNFINISHED 0 $log" >> "$folder/results"
-  if ! logged "$log" tests/suites/suite.sh "$name"; then
+  if ! logged "$log" tests/support/install.sh "$name"; then
+    result=NO_TOOLS
+  elif ! logged "$log" tests/suites/suite.sh "$name"; then
     result=FAILED
   elif [ "$(hash_inputs)" != "$inputs" ]; then
     result=STALE

@@ -7,13 +7,13 @@ set -euo pipefail
 # All processes and networks of the test end with its namespaces.
 [ $$ = 1 ] || exec unshare --net --pid --mount-proc --kill-child "$0" "$@"
 cd "$(dirname "$0")/../../.."
-root=$PWD images=$PWD/target/desktop/images.tar
+root=$PWD images=$PWD/target/tools/desktop/images.tar
 work=$(mktemp -d -t regent-desktop.XXXXXX)
 chmod 711 "$work"
 mkdir -p target/tmp/desktop "$work/bin"
 cp "$REGENT_TEST_BINARY" "$work/bin/regent"
 cp -r deploy/templates "$work"
-export PATH=$work/bin:$PATH NODE_PATH=$root/target/desktop/node_modules NO_PROXY='*' no_proxy='*'
+export PATH=$work/bin:$PATH NODE_PATH=$root/target/tools/desktop/node_modules NO_PROXY='*' no_proxy='*'
 stop_engine() { :; }
 trap 'stop_engine; kill -KILL -1; rm -rf "$work"' EXIT
 

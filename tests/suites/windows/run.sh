@@ -7,8 +7,6 @@ linux=$(realpath -e "$1")
 cd "$(dirname "$0")/../../.."
 
 target=x86_64-pc-windows-gnu
-# Without rustup, name a --sysroot with Rust's library for the target in this variable.
-[ -n "${CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUSTFLAGS-}" ] || rustup target add "$target"
 export CARGO_TARGET_DIR=$PWD/target/windows CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUNNER=/usr/lib/wine/wine64
 export WINEPREFIX=$CARGO_TARGET_DIR/wine WINEDEBUG=-all LC_ALL=C.UTF-8
 options=(--locked --package regent-commands --target "$target" --profile dev)

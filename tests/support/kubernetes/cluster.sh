@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
 # Runs a Kubernetes cluster with one node and containerd for tests. README.md describes its use.
 #
-#   cluster.sh install             install the programs that are missing
 #   cluster.sh start DIR           start a cluster with its files in DIR
 #   cluster.sh stop DIR            stop it and keep its logs in DIR
-#   cluster.sh run -- COMMAND...   install, start, run COMMAND with the cluster, stop
+#   cluster.sh run -- COMMAND...   start, run COMMAND with the cluster, stop
 #
 # All processes of a cluster share one pid, mount and network namespace. Killing the first process there ends the
 # others, and the kernel then removes the mounts, interfaces, addresses and iptables chains. Clusters are therefore
@@ -14,10 +13,7 @@ set -euo pipefail
 umask 022
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/../../.." && pwd)
-cache=$(realpath -m "${REGENT_TEST_KUBERNETES_CACHE:-$root/target/kubernetes}")
-# Kubelets from 1.35 on refuse machines with cgroup v1 by default.
-version=1.34
-programs=$cache/$version/bin
+programs=$root/target/tools/cluster/conda/bin
 node=node1
 start_seconds=120
 # Command prefix for the process that holds a cluster's namespaces.
@@ -26,7 +22,6 @@ tie=()
 main() {
   exit_on_signals
   case "${1-} $#" in
-    "install 1") install ;;
     "start 2") start "$2" ;;
     "stop 2") stop "$2" ;;
     run\ *)
@@ -53,47 +48,6 @@ exit_on_signals() {
 
 say() { printf 'cluster: %s\n' "$*" >&2; }
 die() { say "$*"; exit 1; }
-
-# ---------------------------------------------------------------------------------------------------
-# install
-
-install() {
-  [ "$(id -u)" = 0 ] || die "needs root"
-  install_packages busybox-static containerd containernetworking-plugins curl etcd-server iproute2 iptables jq openssl runc
-  mkdir -p "$cache"
-  exec {lock}> "$cache/lock"
-  flock "$lock"
-  [ -e "$cache/$version/complete" ] || install_kubernetes
-  exec {lock}>&-
-}
-
-# Debian has no packages of the Kubernetes servers.
-install_kubernetes() {
-  command -v micromamba > /dev/null ||
-    die "micromamba is missing, which installs Kubernetes from conda-forge; see https://mamba.readthedocs.io"
-  say "installing Kubernetes $version in $cache"
-  rm -rf "${cache:?}"/{"$version",downloads}
-  CONDA_PKGS_DIRS=$cache/downloads MAMBA_REGISTER_ENVS=false micromamba create --yes --quiet \
-    --root-prefix "$cache/downloads" --prefix "$cache/$version" \
-    --override-channels --channel conda-forge kubernetes-{server,node,client}"=$version" >&2
-  rm -rf "$cache/downloads"
-  # Write the programs to disk first, so that a crash cannot leave the marker without them.
-  sync -f "$cache"
-  touch "$cache/$version/complete"
-}
-
-install_packages() {
-  local missing=() package
-  for package; do
-    [ "$(dpkg-query -W -f '${db:Status-Status}' "$package" 2> /dev/null)" = installed ] ||
-      missing+=("$package")
-  done
-  [ ${#missing[@]} -gt 0 ] || return 0
-  say "installing ${missing[*]}"
-  apt-get -o DPkg::Lock::Timeout=300 update -q >&2
-  DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=300 \
-    install -y -q --no-install-recommends "${missing[@]}" >&2
-}
 
 # ---------------------------------------------------------------------------------------------------
 # start
@@ -130,10 +84,10 @@ bring_up() {
 
 need_tools() {
   [ "$(id -u)" = 0 ] || die "needs root"
-  [ -e "$cache/$version/complete" ] || die "Kubernetes is not installed; run cluster install"
+  [ -e "$programs/../.installed" ] || die "Kubernetes is not installed; run: tests/support/install.sh cluster"
   local tool
   for tool in /bin/busybox /usr/lib/cni/bridge containerd ctr curl etcd ip iptables jq nsenter openssl runc unshare; do
-    command -v "$tool" > /dev/null || die "$tool is not installed; run cluster install"
+    command -v "$tool" > /dev/null || die "$tool is not installed; run: tests/support/install.sh cluster"
   done
 }
 
@@ -524,7 +478,6 @@ end() {
 # run
 
 run() {
-  install
   command=
   base=$(mktemp -d -t regent-kubernetes.XXXXXX)
   # If this script is killed, the kernel kills the cluster.
