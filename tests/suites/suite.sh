@@ -87,7 +87,10 @@ suite_saves() {
 }
 
 suite_machines() {
-  run_tests 3 'test(/^suites::machines::/)'
+  [ -n "${REGENT_TEST_BINARY-}" ] || build
+  local cases
+  read -ra cases <<< "${REGENT_TEST_CASES-}"
+  /usr/bin/python3 -Bu tests/suites/machines/run.py "${REGENT_TEST_BINARY:-target/debug/regent}" "${cases[@]}"
 }
 
 suite_readme() {
