@@ -1,6 +1,7 @@
 # Check format and lints, and run the tests that need no tool. Changes nothing.
 verify:
     cargo fmt --all --check
+    tests/lint.sh
     cargo clippy --workspace --all-targets --features regent/kubernetes,regent/otlp,regent/s3 --locked -- -D warnings
     cargo test --workspace --locked
 
@@ -12,9 +13,10 @@ test *ARGS:
 suites *ARGS:
     tests/suites/run.sh {{ARGS}}
 
-# Apply automatic fixes: format and clippy.
+# Apply automatic fixes: format and lints.
 fix:
     cargo fmt --all
+    tests/lint.sh --fix
     cargo clippy --workspace --all-targets --features regent/kubernetes,regent/otlp,regent/s3 --fix --allow-dirty --allow-staged
 
 # Cause random faults in a cluster of real processes and check the results: --seconds N --seed S --nodes N

@@ -11,7 +11,7 @@ die() { echo "FAILED: $*" >&2; exit 1; }
 [ $# != 0 ] || die "usage: tests/suites/release.sh FOLDER|BINARY [CASE...]"
 given=$(realpath -e "$1")
 shift
-[ $# != 0 ] || set -- lint refusals checksums archives notices wheels deb images chart
+[ $# != 0 ] || set -- refusals checksums archives notices wheels deb images chart
 cd "$(dirname "$0")/../.."
 
 source=$PWD
@@ -43,14 +43,6 @@ main() {
     ("case_$name")
   done
   echo "release: $# passed, 0 failed"
-}
-
-case_lint() {
-  cd "$source"
-  actionlint
-  zizmor --quiet --offline --strict-collection .github/workflows
-  shellcheck .ci/* .github/in-debian.sh deploy/image/build.sh deploy/release/{*.sh,deb/p*} \
-    tests/{run.sh,suites/{release,run}.sh,support/*.sh}
 }
 
 case_refusals() {

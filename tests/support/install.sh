@@ -2,7 +2,7 @@
 # Installs the tools of tests, unless they are there. Debian's packages need root. Tools from conda-forge, pip and npm go to
 # target/tools/NAME, into the folders conda, venv and node_modules.
 #
-#   tests/support/install.sh [NAME...]      NAME is `tiers` or a suite [default: tiers]
+#   tests/support/install.sh [NAME...]      NAME is `tiers`, `lints` or a suite [default: tiers]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 # Sessions of other users run some of the tools.
@@ -17,6 +17,11 @@ install_tools() {
         openssh-client openssh-server procps prometheus python3 restic slirp4netns strace systemd util-linux
       command -v npm > /dev/null || from_apt nodejs npm
       cargo nextest --version > /dev/null 2>&1 || cargo install cargo-nextest --locked
+      ;;
+    lints)
+      from_conda actionlint=1.7 shellcheck=0.11
+      from_pip ruff==0.17.8 'zizmor==1.33.*'
+      from_npm @biomejs/biome@2.6.12
       ;;
 
     # Suites.
@@ -82,8 +87,8 @@ install_tools() {
     release)
       from_apt binutils bubblewrap busybox-static ca-certificates docker.io iproute2 iptables jq python3-venv qemu-user \
         slirp4netns systemd util-linux
-      from_conda actionlint=1.7 kubernetes-helm=4 shellcheck=0.11
-      from_pip 'cyclonedx-python-lib[json-validation]==11.*' 'zizmor==1.33.*'
+      from_conda kubernetes-helm=4
+      from_pip 'cyclonedx-python-lib[json-validation]==11.*'
       ;;
     sandbox)
       from_apt bubblewrap ca-certificates default-jdk-headless git iproute2 openssh-server openssl python3-venv \

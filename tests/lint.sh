@@ -1,0 +1,28 @@
+#!/usr/bin/env bash
+# Checks format and lints of Python, TypeScript, JavaScript, CSS, shell scripts and workflows. Installs its tools, and needs no
+# build. Type checks and the checks of Go are in console/check.sh and in the suites `python` and `go`.
+#
+#   tests/lint.sh [--fix]      --fix first applies the format and the safe fixes
+set -euo pipefail
+cd "$(dirname "$0")/.."
+
+if [[ $# != 0 && $* != --fix ]]; then
+  echo "usage: tests/lint.sh [--fix]" >&2
+  exit 2
+fi
+tests/support/install.sh lints
+tools=$PWD/target/tools/lints
+PATH=$tools/venv/bin:$tools/conda/bin:$tools/node_modules/.bin:$PATH
+
+if [ "${1-}" = --fix ]; then
+  ruff check --fix-only
+  ruff format
+  biome check --write
+fi
+ruff format --check
+ruff check
+biome check --error-on-warnings
+shellcheck .ci/* .github/in-debian.sh deploy/image/build.sh deploy/release/{*.sh,deb/p*} \
+  tests/{*.sh,suites/{release,run,suite}.sh,support/*.sh}
+actionlint
+zizmor --quiet --offline --strict-collection .github/workflows
