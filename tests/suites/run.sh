@@ -119,5 +119,4 @@ print_table() {
   return "$status"
 }
 
-# On one line, because bash reads a script while it runs, and the file may change in the meantime.
-main "$@"; exit
+main "$@"

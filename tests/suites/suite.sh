@@ -269,4 +269,4 @@ suite_bench() {
   )
 }
 
-main "$@"; exit
+main "$@"
