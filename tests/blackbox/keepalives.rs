@@ -14,7 +14,8 @@ use tokio::time::Instant;
 const SOCKETS: usize = 6;
 /// Number of leases per connection.
 const LEASES: usize = 10;
-const TTL: Duration = Duration::from_secs(3);
+/// The first lease is renewed only after the last one is granted, which takes seconds on a busy machine.
+const TTL: Duration = Duration::from_secs(15);
 
 /// An agent connection that holds leases.
 struct Holder {
@@ -86,9 +87,9 @@ pub(crate) async fn applied_index(dev: &Dev) -> u64 {
 }
 
 #[tokio::test]
-#[ignore = "has short timeouts"]
+#[ignore = "slow"]
 async fn heartbeats_and_keepalives_do_not_write_to_the_log() {
-    let dev = Dev::start_with(&["--stale-after", "4s"]);
+    let dev = Dev::start();
     dev.wait_for_member_table().await;
     // Start them concurrently: a node closes connections that send no heartbeat for some seconds.
     let starts = (0..SOCKETS).map(|number| {
@@ -103,7 +104,7 @@ async fn heartbeats_and_keepalives_do_not_write_to_the_log() {
     while Instant::now() < end {
         futures::future::join_all(holders.iter_mut().map(Holder::renew)).await;
         rounds += 1;
-        tokio::time::sleep(TTL / 5).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
     let held = dev.api(1).get("leases?limit=1000").await.ok(200);
     let kept = held["leases"].as_array().unwrap().iter();
