@@ -352,8 +352,8 @@ struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts Prometheus with the shipped configuration, but with the addresses of this cluster and with all
-    /// intervals set to one second. `ca` replaces the configured CA; without it, Prometheus scrapes over plain
+    /// Starts Prometheus with the shipped configuration, but with the addresses of this cluster and with
+    /// shorter intervals. `ca` replaces the configured CA; without it, Prometheus scrapes over plain
     /// HTTP, the only protocol of `regent dev`.
     fn start(nodes: &[String], ca: Option<&Path>) -> Self {
         let folder = tempfile::tempdir().unwrap();
@@ -387,7 +387,8 @@ impl Prometheus {
         let config = lines(
             &Path::new(DEPLOY).join("prometheus/prometheus.yml"),
             &|line| match line.trim().split_once(": ").map_or("", |(key, _)| key) {
-                "scrape_interval" => put(line, "scrape_interval:", "1s"),
+                // A shorter interval also shortens the timeout, and a scrape that times out hides all series of its node.
+                "scrape_interval" => put(line, "scrape_interval:", "10s"),
                 "evaluation_interval" => put(line, "evaluation_interval:", "1s"),
                 "- targets" => put(line, "targets:", &targets),
                 "scheme" if ca.is_none() => put(line, "scheme:", "http"),
