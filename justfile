@@ -2,7 +2,7 @@
 verify:
     cargo fmt --all --check
     tests/lint.sh
-    cargo clippy --workspace --all-targets --features regent/kubernetes,regent/otlp,regent/s3 --locked -- -D warnings
+    cargo clippy --workspace --all-targets --features kubernetes,otlp,s3,testing --locked -- -D warnings
     cargo test --workspace --locked
 
 # Run both tiers of tests. Needs root and the tools of tests/support/install.sh.
@@ -17,12 +17,12 @@ suites *ARGS:
 fix:
     cargo fmt --all
     tests/lint.sh --fix
-    cargo clippy --workspace --all-targets --features regent/kubernetes,regent/otlp,regent/s3 --fix --allow-dirty --allow-staged
+    cargo clippy --workspace --all-targets --features kubernetes,otlp,s3,testing --fix --allow-dirty --allow-staged
 
 # Cause random faults in a cluster of real processes and check the results: --seconds N --seed S --nodes N
 # (docs/internals/testing-faults.md).
 faults *ARGS:
-    REGENT_TEST_FAULTS="{{ARGS}}" cargo test --locked --test blackbox suites::faults::long -- --ignored --nocapture
+    REGENT_TEST_FAULTS="{{ARGS}}" cargo test --locked --features testing --test blackbox suites::faults::long -- --ignored --nocapture
 
 # Upgrade and downgrade a cluster under load, between this tree and OLD: a git revision, or the path of its binary.
 upgrade-test OLD NEW="target/debug/regent":
@@ -59,8 +59,8 @@ properties ROUNDS="20":
     for _ in $(seq {{ROUNDS}}); do
         export PROPTEST_RNG_SEED=$((RANDOM << 15 | RANDOM))
         echo "PROPTEST_RNG_SEED=$PROPTEST_RNG_SEED"
-        cargo test --quiet --locked --workspace --test state --test properties --test saves
-        cargo test --quiet --locked -p regent-history --lib
+        tests/run.sh --status-level fail --filterset \
+            'binary(state) or binary(properties) or package(regent-history) or test(/::any_save_is_restored_over_any_other$/)'
     done
 
 # Compare etcd and Regent on this machine: rates, latencies, CPU and memory (benches/load/README.md).
@@ -128,7 +128,7 @@ deny:
 fuzz TARGET="all" SECONDS="60":
     #!/usr/bin/env bash
     set -euo pipefail
-    cargo run --quiet --locked -p regent-decoders --example seeds -- tests/decoders/fuzz/corpus
+    cargo run --quiet --locked -p regent-decoders --features testing --example seeds -- tests/decoders/fuzz/corpus
     # The fuzzer has a workspace of its own, and must use the same versions as the program.
     cp Cargo.lock tests/decoders/fuzz
     targets={{TARGET}}
