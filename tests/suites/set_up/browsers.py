@@ -84,7 +84,9 @@ def acme(network):
     set_hook(nodes, "echo the DNS password is wrong >&2; exit 1")
     for node in nodes:
         node.set_clock(48 * DAY)
-    eventually(client.fails, "regent cluster status --check -o json", "certificate_order_failing", "the DNS password is wrong")
+    eventually(
+        client.fails, "regent cluster status --check -o json", "certificate_order_failing", "the DNS password is wrong"
+    )
     eventually(assert_browser_shows, laptop, client, PAGE)
 
     # A repaired hook is enough. Pebble ignores libfaketime, so its next certificate has to last longer. The restart also loses the

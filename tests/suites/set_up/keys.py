@@ -3,7 +3,14 @@
 import json
 
 from cluster import (
-    assert_healthy, assert_note, assert_problems, assert_snapshots, create_cluster, join_command, log_in, start_session,
+    assert_healthy,
+    assert_note,
+    assert_problems,
+    assert_snapshots,
+    create_cluster,
+    join_command,
+    log_in,
+    start_session,
     take_snapshot,
 )
 from machines import DAY, eventually
@@ -100,7 +107,9 @@ def assert_peer_rejects(thief, node):
 
 
 def fencing_tokens(node):
-    return {name: node.json(f"regent agent get {name}")["token"] for name in node.run("regent agent list -o name").split()}
+    return {
+        name: node.json(f"regent agent get {name}")["token"] for name in node.run("regent agent list -o name").split()
+    }
 
 
 def notes_in_stores(nodes, recovery_key):

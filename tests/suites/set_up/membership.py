@@ -3,7 +3,14 @@
 import re
 
 from cluster import (
-    assert_healthy, assert_note, assert_snapshots, create_cluster, join_command, log_in, start_session, take_snapshot,
+    assert_healthy,
+    assert_note,
+    assert_snapshots,
+    create_cluster,
+    join_command,
+    log_in,
+    start_session,
+    take_snapshot,
     write_note,
 )
 from machines import PROJECT, eventually

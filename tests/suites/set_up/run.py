@@ -1,6 +1,6 @@
 """Runs the cases of the suite `set_up`, each on new machines. Requires root.
 
-    run.py REGENT [CASE...]
+run.py REGENT [CASE...]
 """
 
 import shutil

@@ -104,7 +104,9 @@ class Operator:
 
         prefix = f"home/{user.name}/"
         problems = self.status()["problems"]
-        unknown = [one["subject"] for one in problems if one["code"] == "home_unknown" and one["subject"].startswith(prefix)]
+        unknown = [
+            one["subject"] for one in problems if one["code"] == "home_unknown" and one["subject"].startswith(prefix)
+        ]
         assert len(unknown) == 1, f"the status must name one unknown home of {user.name}: {problems}"
         name = unknown[0].removeprefix(prefix)
         command = f"regent home assign {name} --user {user.name} --to {user.name} --as {user.home.name}"

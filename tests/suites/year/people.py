@@ -65,7 +65,9 @@ class People:
 
     def allow_loss(self, machine):
         """Lets the homes of a lost machine return to their last due saves. Returns those that have no save yet."""
-        saved_at = {home["name"]: home["savedAt"] for home in self.rack.query(f"regent home list --agent {machine.name}")}
+        saved_at = {
+            home["name"]: home["savedAt"] for home in self.rack.query(f"regent home list --agent {machine.name}")
+        }
         homes = [user.home for user in self.users if user.home.name in saved_at]
         for home in homes:
             home.lost_at = time.monotonic()
@@ -111,7 +113,9 @@ class Home:
         require(kept <= notes, f"lost files: home {self.name} lacks the notes {kept - notes}")
 
     def check_note(self, step, found):
-        require(found == digest(content(self.name, "notes", step)), f"lost files: note {step} of home {self.name} is wrong")
+        require(
+            found == digest(content(self.name, "notes", step)), f"lost files: note {step} of home {self.name} is wrong"
+        )
 
 
 class User:

@@ -123,7 +123,12 @@ class Machine(machines.Machine):
         self.address = f"{SUBNET}.{number}"
         self.mac = f"02:00:00:00:00:{number:02x}"
         self.url = f"https://{self.address}:8000"
-        self.environment = ["PATH=/usr/sbin:/usr/bin", "HOME=/home/operator", "LANG=C.UTF-8", *clock_variables("/opt/clock")]
+        self.environment = [
+            "PATH=/usr/sbin:/usr/bin",
+            "HOME=/home/operator",
+            "LANG=C.UTF-8",
+            *clock_variables("/opt/clock"),
+        ]
         self.folder = rack.folder / self.name
         self.disk = self.folder / "layers"
         self.files = self.disk / "upper"
@@ -173,7 +178,10 @@ class Machine(machines.Machine):
     def shut_down(self):
         """Stops the units as `systemctl poweroff` does."""
         self.is_connected = False
-        self.write("/run/systemd/system/off.target", "[Unit]\nDefaultDependencies=no\nRequires=shutdown.target\nAfter=shutdown.target")
+        self.write(
+            "/run/systemd/system/off.target",
+            "[Unit]\nDefaultDependencies=no\nRequires=shutdown.target\nAfter=shutdown.target",
+        )
         self.run("systemctl start --job-mode=replace-irreversibly off.target; sync --file-system /")
         self.power_off()
 

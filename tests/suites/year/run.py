@@ -107,7 +107,9 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("regent")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
-    parser.add_argument("--weeks", help="events instead of the random ones, such as `,drain+death,restore` for three weeks")
+    parser.add_argument(
+        "--weeks", help="events instead of the random ones, such as `,drain+death,restore` for three weeks"
+    )
     parser.add_argument("--fault", choices=FAULTS, help="break this rule, and pass only if a checker notices it")
     arguments = parser.parse_args()
     script, expected = FAULTS.get(arguments.fault, (arguments.weeks, "passed"))

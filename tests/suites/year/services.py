@@ -45,7 +45,9 @@ class Services:
     def install(self, machine):
         """Starts a candidate for the job. The first machine also gets two more replicas of its agent."""
         urls = ",".join(machine.url for machine in self.rack.machines)
-        machine.write("/etc/systemd/system/job.service", JOB_UNIT.format(urls=urls, token=self.token, beacon=" ".join(BEACON)))
+        machine.write(
+            "/etc/systemd/system/job.service", JOB_UNIT.format(urls=urls, token=self.token, beacon=" ".join(BEACON))
+        )
         machine.run("systemctl enable --now job")
         if machine is self.rack.machines[0]:
             machine.run("systemctl enable --now regent-agent@two regent-agent@three")
@@ -69,7 +71,9 @@ class Services:
         highest = 0
         for unit, token in re.findall(r"(regent-agent@\w+).*(?:leading|is valid again) token=(\d+)", journal):
             is_same = unit == leader and int(token) == highest
-            require(is_same or int(token) > highest, f"two leaders: {unit} has token {token} after {leader} with {highest}")
+            require(
+                is_same or int(token) > highest, f"two leaders: {unit} has token {token} after {leader} with {highest}"
+            )
             leader = unit
             highest = int(token)
         require(leader, "no replica has led")
@@ -97,7 +101,10 @@ class Witness:
         copies = self.copies[name]
         if started not in copies:
             require(self.seen_at.get(name, 0) < started, f"two copies: a {name} has started beside its predecessor")
-            require(name != "job" or token > max(copies.values(), default=0), f"two leaders: the job has the old token {token}")
+            require(
+                name != "job" or token > max(copies.values(), default=0),
+                f"two leaders: the job has the old token {token}",
+            )
             copies[started] = token
         require(not started < max(copies) < now, f"two copies: a {name} runs beside its successor")
         self.seen_at[name] = max(now, self.seen_at.get(name, 0))
@@ -132,7 +139,9 @@ class Writer:
         require(found >= self.count, f"lost write: read {found} after {self.count} was acknowledged")
         for count in range(found + 1, found + 100):
             # The version makes a write fail if an earlier one was lost, and the next read then shows that.
-            _, version = self.request(connection, "PATCH", "/api/v1/sessions/singleton", {"tags": [str(count)]}, version)
+            _, version = self.request(
+                connection, "PATCH", "/api/v1/sessions/singleton", {"tags": [str(count)]}, version
+            )
             self.count = count
             self.writes += 1
             self.acknowledged_at = time.monotonic()

@@ -47,7 +47,9 @@ def advance(key, steps):
         database.executemany("insert or ignore into steps values (?, ?)", rows)
 
     if not Path("project").exists():
-        subprocess.run("rm -rf new; git init -q --template= -b main new && sync -f . && mv new project", shell=True, check=True)
+        subprocess.run(
+            "rm -rf new; git init -q --template= -b main new && sync -f . && mv new project", shell=True, check=True
+        )
     # A killed git leaves its locks.
     for lock in Path("project/.git").rglob("*.lock"):
         lock.unlink()
