@@ -32,8 +32,8 @@ def browser_problems(network):
     node.run("""
         regent init
         systemd-run --unit other python3 -m http.server 443
-        openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=own -days 20 -keyout own.key -out own.pem \
-          -addext 'subjectAltName=DNS:regent.corp.test,DNS:*.sessions.test'""")
+        openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=own -days 20 \
+          -keyout own.key -out own.pem -addext 'subjectAltName=DNS:regent.corp.test,DNS:*.sessions.test'""")
     eventually(node.run, "ss -ltn | grep :443")
     node.fails(f"{SET}.other --cert own.pem --key own.key", "lacks the name *.sessions.test.other")
     node.run(f"{SET} --cert own.pem --key own.key")
@@ -51,8 +51,9 @@ def acme(network):
     laptop = network.laptop
     nodes = create_cluster(network, fake_clock=True)
     laptop.run("""
-        openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=pebble -days 365 -keyout pebble.key \
-          -out pebble.pem -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:laptop,DNS:localhost
+        openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=pebble -days 365 \
+          -keyout pebble.key -out pebble.pem \
+          -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:laptop,DNS:localhost
         systemd-run pebble-challtestsrv""")
     start_pebble(laptop, lifetime=90 * DAY)
     for node in nodes:
@@ -89,8 +90,8 @@ def acme(network):
     )
     eventually(assert_browser_shows, laptop, client, PAGE)
 
-    # A repaired hook is enough. Pebble ignores libfaketime, so its next certificate has to last longer. The restart also loses the
-    # account, which costs one attempt.
+    # A repaired hook is enough. Pebble ignores libfaketime, so its next certificate has to last longer. The restart
+    # also loses the account, which costs one attempt.
     set_hook(nodes, WORKING_HOOK)
     laptop.run("systemctl stop pebble")
     start_pebble(laptop, lifetime=300 * DAY)
@@ -113,8 +114,8 @@ def start_pebble(laptop, lifetime):
     }
     laptop.write("pebble.json", json.dumps({"pebble": settings}))
     # The variables turn off random delays, rejections and shortcuts.
-    laptop.run("""systemd-run --unit pebble --same-dir -E PEBBLE_VA_NOSLEEP=1 -E PEBBLE_WFE_NONCEREJECT=0 -E PEBBLE_AUTHZREUSE=0 \
-        pebble -config pebble.json -dnsserver 127.0.0.1:8053""")
+    laptop.run("""systemd-run --unit pebble --same-dir -E PEBBLE_VA_NOSLEEP=1 -E PEBBLE_WFE_NONCEREJECT=0 \
+        -E PEBBLE_AUTHZREUSE=0 pebble -config pebble.json -dnsserver 127.0.0.1:8053""")
     trust(laptop, eventually(laptop.run, "curl -fsS --cacert pebble.pem https://localhost:15000/roots/0"))
 
 

@@ -36,7 +36,7 @@ def join_command(node, flags=""):
 
 
 def assert_healthy(*nodes):
-    """Checks that these are all nodes, that they tolerate the loss of a minority, and that the status has no problem."""
+    """Checks that these are all nodes, that they tolerate the loss of a minority, and that there is no problem."""
     status = nodes[0].json("regent cluster status")
     assert sorted(member["http"] for member in status["members"]) == sorted(node.url for node in nodes), status
     assert all(member["voter"] and member["reachable"] for member in status["members"]), status

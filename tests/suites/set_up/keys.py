@@ -18,14 +18,15 @@ from machines import DAY, eventually
 # Issues a certificate for node 1 with the CA key on the disk of a node.
 FORGE = """
 jq -r '.ca.certificate, .ca.key' /var/lib/regent/keyring.json > stolen.pem
-openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=forged -keyout forged.key -out forged.pem \
-  -CA stolen.pem -addext basicConstraints=CA:FALSE -addext extendedKeyUsage=serverAuth,clientAuth \
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -subj /CN=forged -keyout forged.key \
+  -out forged.pem -CA stolen.pem -addext basicConstraints=CA:FALSE -addext extendedKeyUsage=serverAuth,clientAuth \
   -addext subjectAltName=DNS:peer.regent.internal,DNS:node-1.regent.internal
 """
 # Writes to the cluster until the file `stop` exists. Ends at the first failed write, and if it loses the lease.
 LOAD = """
 exec > load.log 2>&1
-regent lease hold load -- sh -ec 'until [ -e stop ]; do regent lease hold write -- touch written; done' && touch passed &
+regent lease hold load -- sh -ec 'until [ -e stop ]; do regent lease hold write -- touch written; done' &&
+  touch passed &
 """
 
 
@@ -46,7 +47,7 @@ def rotation(network):
     m1.run(use_token)
     thief.run("regent leave")
     m1.fails(use_token, "unauthenticated")
-    ca_files = {laptop: "ca.pem"} | {node: "/var/lib/regent-agent/ca.pem" for node in nodes}
+    ca_files = {laptop: "ca.pem"} | dict.fromkeys(nodes, "/var/lib/regent-agent/ca.pem")
     for machine, file in ca_files.items():
         machine.write("forged.pem", thief.run("cat forged.pem"))
         machine.run(f"openssl verify -CAfile {file} forged.pem")
@@ -95,7 +96,8 @@ def interrupted_rotation(network):
 
 def peer_accepts(thief, node):
     """Returns whether the peer port completes a handshake with the forged certificate."""
-    # In TLS 1.3, a client learns of its rejection only when it reads. The zeros make a node that accepts it close the connection.
+    # In TLS 1.3, a client learns of its rejection only when it reads. The zeros make a node that accepts it
+    # close the connection.
     connect = f"openssl s_client -connect {node.address}:7000 -cert forged.pem -key forged.key -brief -ign_eof"
     errors = thief.attempt(connect, "\0" * 1000).stderr
     assert "CONNECTION ESTABLISHED" in errors, errors

@@ -73,7 +73,8 @@ def cut_off_machine(network):
     take_snapshot(m1, "thesis", "after")
     eventually(assert_healthy, m1, m2, successor)
 
-    # The machine returns with its node, its agent and a stale copy of the session. It causes no election, and changes no file.
+    # The machine returns with its node, its agent and a stale copy of the session.
+    # It causes no election, and changes no file.
     term = m1.json("regent cluster status")["term"]
     network.connect(m3)
     eventually(m3.run, "journalctl -u regent | grep 'is not a member'")
@@ -163,7 +164,7 @@ def all_machines_lost(network):
         host.destroy()
 
     new = first, *others = [network.boot() for _ in old]
-    for machine, archive in zip(new, archives):
+    for machine, archive in zip(new, archives, strict=True):
         machine.run(f"base64 -d > copy.tar; {unpack}", archive)
     first.run(f"umask 077; cat > recovery.key; cp /var/lib/regent-backups/last backup; {RESTORE}", key)
     for machine in others:

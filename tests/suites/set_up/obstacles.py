@@ -1,4 +1,4 @@
-"""`regent init` and `regent join` fail or are killed. The cluster keeps its quorum, and the same command works later."""
+"""`regent init` and `regent join` fail or are killed. The cluster keeps its quorum, and the command works later."""
 
 import signal
 
@@ -73,7 +73,10 @@ def killed_join(network):
 
 
 def at_each_step(network, check):
-    """Calls `check` with a new machine and a prefix that kills a command at one step. `check` returns whether it was killed."""
+    """Calls `check` with a new machine and a prefix that kills a command at one step.
+
+    `check` returns whether the command was killed.
+    """
     for call, only, calls_per_step in STEPS:
         for number in range(1, MAX_CALLS, calls_per_step):
             machine = network.boot()

@@ -28,7 +28,8 @@ def plan(seed):
     """Returns the names of the events of each week."""
     chance = random.Random(f"plan {seed}")
     weeks = [[] for _ in range(WEEKS)]
-    # Damage counts as the one failure until the weekly check, and a restore stops all work. So these have their weeks alone.
+    # Damage counts as the one failure until the weekly check, and a restore stops all work.
+    # So these have their weeks alone.
     restore, *flips = chance.sample(range(4, WEEKS), 1 + FLIPPED_BITS)
     others = [week for week in range(1, WEEKS) if week != restore and week not in flips]
     weeks[restore].append("restore")

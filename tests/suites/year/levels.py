@@ -20,7 +20,8 @@ LEVELS = {
     # The log fills up to its 50,000 entries between two snapshots, which is most of this year.
     "log and snapshots, MiB": (SIZE.format("/var/lib/regent"), 32),
     "state as a backup, KiB": ("regent cluster backup - | wc -c | awk '{ print $1 / 1024 }'", 20),
-    # Only for the plot. Weekly visits need most of the year to fill the history of a home, and leave too little for a new repository.
+    # Only for the plot. Weekly visits need most of the year to fill the history of a home, and leave too little
+    # for a new repository.
     "store, MiB": (SIZE.format("/var/lib/regent-homes"), math.inf),
     "store without the regulars' homes, MiB": (SIZE.format('"${without_regulars[@]}" /var/lib/regent-homes'), 2),
     "repositories in a store": ("find /var/lib/regent-homes -maxdepth 1 -name '[0-9]*' | wc -l", 2),
@@ -38,7 +39,7 @@ def measure(rack, regulars):
     script = f"without_regulars=({' '.join(excluded)})\n"
     script += "\n".join(command for command, _ in LEVELS.values())
     rows = [map(float, machine.run(script).split()) for machine in rack.machines]
-    return dict(zip(LEVELS, map(statistics.mean, zip(*rows)), strict=True))
+    return dict(zip(LEVELS, map(statistics.mean, zip(*rows, strict=True)), strict=True))
 
 
 def check(samples):
@@ -51,7 +52,10 @@ def check(samples):
 
 
 def assert_nothing_is_left(rack):
-    """Checks a cluster whose sessions and homes were all deleted. An empty folder for each user, and the tombstones of homes, stay."""
+    """Checks a cluster whose sessions and homes were all deleted.
+
+    An empty folder for each user, and the tombstones of homes, stay.
+    """
     for command in "regent home list", "regent session list --all":
         left = rack.admin(f"{command} -o name")
         assert not left, f"{command}: {left}"
@@ -60,7 +64,8 @@ def assert_nothing_is_left(rack):
             ps -e -o comm= | grep -Ex 'sleep|bwrap|slirp4netns' || true
             find /sys/fs/cgroup -name '*user[0-9]*' -o -name '*singleton*'
             for path in $(find /var/lib/regent-agent/{sessions,locks} -mindepth 1 -maxdepth 1); do
-              # A program that has ended with its machine has no exit record. The agent removes its log after 24 real hours.
+              # A program that has ended with its machine has no exit record.
+              # The agent removes its log after 24 real hours.
               session=/var/lib/regent-agent/sessions/$(basename "$path" .lock)
               [[ -e $session/launch.json && ! -e $session/exit.json ]] || echo "$path"
               grep -lsFf /proc/sys/kernel/random/boot_id "$session/launch.json" || true

@@ -1,4 +1,7 @@
-"""The operator. She repairs only errors that the status names, and only as it says. Any other problem must end by itself."""
+"""The operator. She repairs only errors that the status names, and only as it says.
+
+Any other problem must end by itself.
+"""
 
 import json
 import re
@@ -87,7 +90,10 @@ class Operator:
         self.services.install(successor)
 
     def delete_repository(self, problem, status):
-        """Deletes what the former cluster was writing or deleting when it stopped. Later visits show that no home needs it."""
+        """Deletes what the former cluster was writing or deleting when it stopped.
+
+        Later visits show that no home needs it.
+        """
         require(status.get("formerClusterIds"), f"unknown repositories without a restore: {problem}")
         [name] = [member["name"] for member in status["members"] if problem["subject"] == f"node/{member['id']}"]
         machine = self.rack.named(name)

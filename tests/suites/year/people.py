@@ -1,7 +1,7 @@
 """Thirty users, and the checker of their files.
 
-A visit first compares the whole home with the steps that were acknowledged, and then adds a step. Steps may be missing only after
-the machine of the home was lost, and only if no save was due.
+A visit first compares the whole home with the steps that were acknowledged, and then adds a step. Steps may be
+missing only after the machine of the home was lost, and only if no save was due.
 """
 
 import json

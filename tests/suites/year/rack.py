@@ -59,7 +59,7 @@ class Rack:
         return machine
 
     def advance(self, days):
-        """Sets all wall clocks forward, and with them the time of the log. Leases and save intervals take their real time."""
+        """Sets all wall clocks forward, and so the time of the log. Leases and save intervals take real time."""
         self.day += days
         (self.shared / "clock.new").write_text(f"+{self.day * DAY}\n")
         (self.shared / "clock.new").rename(self.shared / "clock")

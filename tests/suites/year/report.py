@@ -2,10 +2,9 @@
 
 from collections import Counter
 
+from levels import LEVELS
 from matplotlib import rcParams
 from matplotlib.figure import Figure
-
-from levels import LEVELS
 
 MARKED_EVENTS = {"death": "tab:red", "restore": "tab:green"}
 
@@ -16,12 +15,14 @@ def write(year, result, folder):
     events = Counter(name for week in year.weeks[: len(year.samples)] for name in week)
     causes = Counter(cause for _, cause, _ in year.operator.repairs)
     copies = year.services.witness.copies
+    writes = year.services.writer.writes
+    errors = {code: len(days) for code, days in year.operator.errors.items()}
     lines = [
         f"# A year with seed {year.seed}\n\n{result}\n\n![Levels over the year](year.svg)\n",
-        f"- {year.people.visits} visits of {year.people.hired} users, and {year.services.writer.writes} acknowledged writes",
+        f"- {year.people.visits} visits of {year.people.hired} users, and {writes} acknowledged writes",
         f"- {len(copies['job'])} starts of the job, and {len(copies['singleton'])} of the exclusive session",
         f"- Events: {listed(events)}",
-        f"- Weeks with an error in the status: {listed({code: len(days) for code, days in year.operator.errors.items()})}",
+        f"- Weeks with an error in the status: {listed(errors)}",
         f"- Commands for repairs: {listed(causes)}\n",
         "| day | cause | command |\n| --- | --- | --- |",
         *(f"| {day} | {cause} | `{command}` |" for day, cause, command in year.operator.repairs),
@@ -37,7 +38,7 @@ def plot(year):
     rcParams["svg.fonttype"] = "none"
     figure = Figure(figsize=(9, 10), layout="constrained")
     figure.supxlabel("week (red: a machine dies; green: restore from a backup)")
-    for axes, name in zip(figure.subplots(len(LEVELS) // 2, 2, sharex=True).flat, LEVELS):
+    for axes, name in zip(figure.subplots(len(LEVELS) // 2, 2, sharex=True).flat, LEVELS, strict=True):
         axes.plot([sample[name] for sample in year.samples])
         axes.set(title=name, ylim=(0, None))
         for week, events in enumerate(year.weeks):

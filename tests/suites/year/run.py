@@ -1,5 +1,6 @@
-"""Lives through a year with three machines and thirty users (docs/internals/year.md). Requires root, and its own namespaces for
-networks and mounts.
+"""Lives through a year with three machines and thirty users (docs/internals/year.md).
+
+Requires root, and its own namespaces for networks and mounts.
 """
 
 import argparse

@@ -1,4 +1,7 @@
-"""Programs that run all year, with their checkers: a job under a lease, an exclusive session, replicas of an agent, and a writer."""
+"""Programs that run all year, with their checkers.
+
+They are a job under a lease, an exclusive session, replicas of an agent, and a writer.
+"""
 
 import http.client
 import json
@@ -65,7 +68,10 @@ class Services:
             self.rack.eventually(has_acted, name)
 
     def leading_replica(self):
-        """Returns the unit of the last replica that took the lead. Checks that none took or resumed it after its successor."""
+        """Returns the unit of the last replica that took the lead.
+
+        Checks that none took or resumed it after its successor.
+        """
         journal = self.rack.machines[0].journal.read_text(errors="replace")
         leader = None
         highest = 0
@@ -81,7 +87,7 @@ class Services:
 
 
 class Witness:
-    """Receives the signals of programs/beacon.py. No copy may run after a later one has started, and tokens must grow."""
+    """Receives the signals of beacon.py. No copy may run after a later one has started, and tokens must grow."""
 
     def __init__(self, rack):
         self.seen_at = {}

@@ -1,4 +1,4 @@
-"""The work of a user in her home. The content depends only on a key and the number of steps, so the checker knows it too.
+"""The work of a user in her home. The content depends only on a key and the number of steps, so the checker knows it.
 
     work.py advance KEY STEPS    does the missing steps, and syncs them
     work.py read                 prints the hashes of everything as JSON
@@ -89,7 +89,7 @@ def open_database():
 
 
 def git(*arguments):
-    settings = "-c core.fsync=all -c user.name=user -c user.email=user@example.org".split()
+    settings = ["-c", "core.fsync=all", "-c", "user.name=user", "-c", "user.email=user@example.org"]
     return subprocess.check_output(["git", "-C", "project", *settings, *arguments], text=True)
 
 
