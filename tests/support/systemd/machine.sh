@@ -10,7 +10,8 @@
 # loopback interface. The container ends when the script's standard input is closed, and therefore also when the test is
 # killed.
 #
-# If a disk is mounted at DIR/layers, it keeps the files for the next start. If DIR/opt exists, the container has it as /opt.
+# If a disk is mounted at DIR/layers, it keeps the files for the next start, and /var/lib is a plain folder on it.
+# If DIR/opt exists, the container has it as /opt.
 set -euo pipefail
 
 die() { echo "$*" >&2; exit 1; }
@@ -60,11 +61,14 @@ exec unshare --pid --fork --kill-child --mount --uts --ipc --net --cgroup bash -
 '
 inside='
 dir=$0
-mountpoint -q "$dir/layers" || mount -t tmpfs tmpfs "$dir/layers"
+lib=$dir/layers/upper/var/lib
+if mountpoint -q "$dir/layers"; then mkdir -p "$lib"; else mount -t tmpfs tmpfs "$dir/layers"; fi
 rm -rf "$dir/layers/units"
 mkdir -p "$dir"/layers/{upper,work,systemd/system}
-mount -t overlay overlay -o lowerdir=/,upperdir="$dir/layers/upper",workdir="$dir/layers/work" "$dir/root"
+# Without xino, files have another device number than their folders, and `du -x` skips them.
+mount -t overlay overlay -o xino=on,lowerdir=/,upperdir="$dir/layers/upper",workdir="$dir/layers/work" "$dir/root"
 cd "$dir/root"
+[ ! -e "$lib" ] || mount --rbind "$lib" var/lib
 mount -t proc proc proc
 # Read-only, because these settings apply to the kernel that the host also uses.
 mount --bind proc/sys proc/sys
