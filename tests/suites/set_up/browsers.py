@@ -2,8 +2,8 @@
 
 import json
 
-from cluster import assert_healthy, assert_problems, create_cluster, start_session, write_note
 from machines import DAY, eventually
+from machines.cluster import assert_healthy, assert_problems, create_cluster, start_session, write_note
 
 SET = "regent cluster browser-access set --console-url https://regent.corp.test --session-domain sessions.test"
 GET = "regent cluster browser-access get -o json"
@@ -69,6 +69,7 @@ def acme(network):
     write_note(client, "thesis", "text")
     set_hook(others, WORKING_HOOK)
     set_hook([leader], WORKING_HOOK + "touch /var/log/regent/ordering; sleep infinity")
+    leader.sync()
     client.run(f"""systemd-run --same-dir {SET} --acme admin@corp.test --acme-directory https://laptop:14000/dir \
         --acme-ca pebble.pem --dns-delay 1s""")
     eventually(leader.run, "ls /var/log/regent/ordering")

@@ -2,7 +2,8 @@
 
 import json
 
-from cluster import (
+from machines import DAY, eventually, shell
+from machines.cluster import (
     assert_healthy,
     assert_note,
     assert_problems,
@@ -13,7 +14,6 @@ from cluster import (
     start_session,
     take_snapshot,
 )
-from machines import DAY, eventually
 
 # Issues a certificate for node 1 with the CA key on the disk of a node.
 FORGE = """
@@ -87,8 +87,9 @@ def interrupted_rotation(network):
     eventually(assert_problems, m1, "keys_not_stored", "rotation_unfinished")
 
     # The node starts with its old keys, and the others still accept it.
+    m3.sync()
     m3.power_off()
-    m3.run("cd /var/lib/regent; rmdir keyring.json; mv old.json keyring.json")
+    shell(f"cd {m3.path('/var/lib/regent')}; rmdir keyring.json; mv old.json keyring.json")
     m3.power_on()
     eventually(assert_healthy, *nodes)
     eventually(m3.run, "jq -e '.generation == 1 and (.isRotating | not)' /var/lib/regent/keyring.json")
@@ -137,6 +138,7 @@ def years(network):
         assert_serves(nodes)
 
     for node in nodes:
+        node.sync()
         node.power_off()
     for node in nodes:
         node.set_clock(800 * DAY)

@@ -2,20 +2,20 @@
 
 import re
 
-from cluster import (
+from machines import PROJECT, eventually
+from machines.cluster import (
+    RESTORE,
     assert_healthy,
     assert_note,
     assert_snapshots,
     create_cluster,
     join_command,
     log_in,
+    replace,
     start_session,
     take_snapshot,
     write_note,
 )
-from machines import PROJECT, eventually
-
-RESTORE = "regent init --restore backup --recovery-key-file recovery.key --old-cluster-is-dead"
 
 
 def join_and_leave(network):
@@ -52,7 +52,7 @@ def destroyed_machine(network):
         take_snapshot(m2, home, "second")
 
     m1.destroy()
-    successor = replace(network, m1, m2)
+    successor = replace(m1, m2)
     eventually(assert_healthy, successor, m2, m3)
     for home in homes:
         eventually(assert_note, successor, home, "second")
@@ -67,8 +67,8 @@ def cut_off_machine(network):
     m1, m2, m3 = create_cluster(network)
     start_session(m1, "thesis", m3)
     take_snapshot(m1, "thesis", "before")
-    network.cut_off(m3)
-    successor = replace(network, m3, m1)
+    m3.cut_off()
+    successor = replace(m3, m1)
     eventually(assert_note, m1, "thesis", "before")
     take_snapshot(m1, "thesis", "after")
     eventually(assert_healthy, m1, m2, successor)
@@ -76,7 +76,7 @@ def cut_off_machine(network):
     # The machine returns with its node, its agent and a stale copy of the session.
     # It causes no election, and changes no file.
     term = m1.json("regent cluster status")["term"]
-    network.connect(m3)
+    m3.connect()
     eventually(m3.run, "journalctl -u regent | grep 'is not a member'")
     eventually(m3.run, "journalctl -u regent-agent@one | grep 'was deleted'")
     eventually(m3.fails, "pgrep --full 'http[.]server'")
@@ -105,15 +105,6 @@ def wiped_node(network):
     eventually(assert_healthy, m1, m2, m3)
     eventually(assert_note, m1, "thesis", "kept")
     assert m1.json("regent session get thesis")["agentId"] == "m3"
-
-
-def replace(network, dead, node):
-    """Returns a new machine that has taken the place of `dead`."""
-    successor = network.boot()
-    eventually(node.run, f"regent agent get {dead.name} | grep -i offline")
-    flag = f"--replace {dead.name}"
-    successor.run(f"{join_command(node, flag)} {flag}")
-    return successor
 
 
 def restore(network):

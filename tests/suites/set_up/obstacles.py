@@ -2,8 +2,8 @@
 
 import signal
 
-from cluster import assert_healthy, join_command
 from machines import DAY, eventually
+from machines.cluster import assert_healthy, join_command
 
 # Needs a quorum.
 WRITE = "regent lease hold probe --wait 30s -- true"

@@ -4,7 +4,9 @@ import random
 import time
 from contextlib import contextmanager
 
-from on_call import FILLER, FULL_DISK, join_commands
+from machines.cluster import RESTORE, join_commands
+from machines.machine import STORE
+from on_call import FILLER, FULL_DISK
 
 WEEKS = 52
 AGENTS = "'regent-agent@*'"
@@ -95,7 +97,7 @@ class Events:
     def blackout(self):
         """Cuts the power of all machines. That is beyond the tolerance, but must cost only time."""
         self.services.wait_for("writer")
-        for step in "stop_disk", "power_off", "power_on":
+        for step in "stop_disks", "power_off", "power_on":
             for machine in self.rack.machines:
                 getattr(machine, step)()
 
@@ -131,8 +133,7 @@ class Events:
     def death(self):
         machine = self.doomed.pop()
         self.rack.say(f"  of {machine.name}")
-        machine.power_off()
-        (machine.folder / "disk").unlink()
+        machine.destroy()
         for home in self.people.allow_loss(machine):
             home.is_destroyed = True
         self.services.wait_for("writer", "job")
@@ -161,7 +162,7 @@ class Events:
 
     def flipped_bit(self):
         """Damages five files of repositories in one store."""
-        store = self.choose().files / "var/lib/regent-homes"
+        store = self.choose().path(STORE)
         files = sorted(file for file in store.rglob("?" * 64) if file.is_file())
         for file in self.random.sample(files, min(5, len(files))):
             data = bytearray(file.read_bytes())
@@ -188,8 +189,7 @@ class Events:
             machine.run("systemctl stop job")
             self.operator.repair("restore", machine, "regent leave --force")
         self.services.writer.count = count
-        command = "regent init --restore backup --recovery-key-file recovery.key --old-cluster-is-dead"
-        joins = join_commands(self.operator.repair("restore", first, command))
+        joins = join_commands(self.operator.repair("restore", first, RESTORE))
         for machine, join in zip(others, joins, strict=True):
             self.operator.repair("restore", machine, join)
         for machine in self.rack.machines:

@@ -6,6 +6,7 @@ Any other problem must end by itself.
 import json
 import re
 
+from machines.cluster import join_commands
 from rack import require
 
 FILLER = "/srv/filler"
@@ -73,7 +74,7 @@ class Operator:
     def free_space(self, problem):
         require("free some space" in problem["action"], f"wrong advice: {problem}")
         for machine in self.rack.machines:
-            if (machine.files / FILLER[1:]).exists():
+            if machine.path(FILLER).exists():
                 self.repair("full disk", machine, f"rm {FILLER}")
 
     def replace(self, problem):
@@ -98,7 +99,7 @@ class Operator:
         [name] = [member["name"] for member in status["members"] if problem["subject"] == f"node/{member['id']}"]
         machine = self.rack.named(name)
         path = "/".join(re.search(r"the store (\S+) .*? such as ([\w-]+)", problem["message"]).groups())
-        if (machine.files / path[1:]).exists():
+        if machine.path(path).exists():
             self.repair("restore", machine, f"rm -r {path}")
 
     def return_home(self, user):
@@ -125,7 +126,3 @@ class Operator:
         output = result.stdout + result.stderr
         require(result.returncode == 0, f"failed repair: {machine.name}$ {command}\n{output}")
         return output
-
-
-def join_commands(output):
-    return re.findall(r"sudo (regent join \S+(?: --replace \S+)?)", output)

@@ -10,8 +10,9 @@ import re
 import subprocess
 import time
 
+from machines.machine import clock_variables
 from programs.work import KEPT_NOTES, content, digest
-from rack import clock_variables, require
+from rack import require
 
 USERS = 30
 # These users stay all year, keep their homes and come every week.
@@ -229,7 +230,7 @@ class User:
 
     def regent(self, arguments):
         """Runs a command on the laptop of the user, with her password as its input."""
-        environment = [f"HOME={self.folder}", *clock_variables(self.rack.shared / "clock")]
+        environment = [f"HOME={self.folder}", *clock_variables(self.rack.machines[0].clock)]
         command = ["env", "-i", *environment, self.rack.regent, *arguments.split()]
         result = subprocess.run(command, input=PASSWORD, capture_output=True, text=True, timeout=60)
         line = f"{self.name}$ regent {arguments}\n{result.stderr}"

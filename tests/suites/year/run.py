@@ -1,7 +1,4 @@
-"""Lives through a year with three machines and thirty users (docs/internals/year.md).
-
-Requires root, and its own namespaces for networks and mounts.
-"""
+"""Lives through a year with three machines and thirty users (docs/internals/year.md). Requires root."""
 
 import argparse
 import random
@@ -12,13 +9,14 @@ import time
 import traceback
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "set_up"))
+sys.path.append(str(Path(__file__).resolve().parents[2] / "support"))
 
 import events
 import levels
 import report
 from machines import PROJECT
-from on_call import Operator, join_commands
+from machines.cluster import init_and_join
+from on_call import Operator
 from people import REGULARS, People
 from rack import Rack
 from services import Services
@@ -41,10 +39,8 @@ class Year:
         self.samples = []
         for _ in range(3):
             rack.machines.append(rack.add_machine())
-        first, *others = rack.machines
-        for machine, join in zip(others, join_commands(first.run("regent init")), strict=True):
-            machine.run(join)
-        (rack.shared / "ca.pem").write_text(first.run("regent cluster ca"))
+        init_and_join(*rack.machines)
+        (rack.shared / "ca.pem").write_text(rack.admin("regent cluster ca"))
         self.services = Services(rack)
         self.people = People(rack, seed)
         self.operator = Operator(rack, self.services)
@@ -130,8 +126,7 @@ def main():
     report.write(year, result, PROJECT / f"target/year/{arguments.seed}")
     if not result.startswith(expected):
         sys.exit(1)
-    for machine in rack.machines:
-        machine.power_off()
+    rack.close()
     shutil.rmtree(rack.folder)
 
 

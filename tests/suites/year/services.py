@@ -54,7 +54,7 @@ class Services:
         machine.run("systemctl enable --now job")
         if machine is self.rack.machines[0]:
             machine.run("systemctl enable --now regent-agent@two regent-agent@three")
-        machine.run("sync --file-system /etc/systemd")
+        machine.sync()
 
     def wait_for(self, *names):
         """Waits for a new sign of life from each of `writer`, `job` and `singleton`."""

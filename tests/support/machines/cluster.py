@@ -5,6 +5,7 @@ import re
 
 from machines import eventually
 
+RESTORE = "regent init --restore backup --recovery-key-file recovery.key --old-cluster-is-dead"
 # Serves the files of its home.
 TEMPLATE = {
     "metadata": {"name": "web"},
@@ -18,21 +19,38 @@ TEMPLATE = {
 }
 
 
-def create_cluster(network, fake_clock=False):
-    """Runs `regent init` and the two commands that it prints. Returns the three machines."""
-    machines = [network.boot() for _ in range(3)]
+def create_cluster(network, fake_clock=False, store_size=None):
+    """Boots three machines, and returns them once they are a healthy cluster."""
+    machines = [network.boot(store_size=store_size) for _ in range(3)]
     if fake_clock:
         for machine in machines:
             machine.use_fake_clock()
-    commands = re.findall(r"sudo (regent join \S+)", machines[0].run("regent init"))
-    for machine, command in zip(machines[1:], commands, strict=True):
-        machine.run(command)
+    init_and_join(*machines)
     eventually(assert_healthy, *machines)
     return machines
 
 
+def init_and_join(first, *others):
+    """Runs `regent init` and the two commands that it prints."""
+    for machine, command in zip(others, join_commands(first.run("regent init")), strict=True):
+        machine.run(command)
+
+
+def join_commands(output):
+    return re.findall(r"sudo (regent join \S+(?: --replace \S+)?)", output)
+
+
 def join_command(node, flags=""):
     return "regent join " + node.run(f"regent cluster add {flags}")
+
+
+def replace(dead, node, host=None):
+    """Returns a new machine that has taken the place of `dead`."""
+    successor = node.network.boot(host)
+    eventually(node.run, f"regent agent get {dead.name} | grep -i offline")
+    flag = f"--replace {dead.name}"
+    successor.run(f"{join_command(node, flag)} {flag}")
+    return successor
 
 
 def assert_healthy(*nodes):
