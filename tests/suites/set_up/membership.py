@@ -18,6 +18,15 @@ from machines.cluster import (
 )
 
 
+def first_session(network):
+    """Runs `init`, two `join`s and a session. CI runs this case for each change, so keep it short."""
+    m1, m2, m3 = create_cluster(network)
+    start_session(m1, "thesis", m3)
+    take_snapshot(m1, "thesis", "draft")
+    assert_note(m2, "thesis", "draft")
+    assert_snapshots(m2, "thesis", "draft")
+
+
 def join_and_leave(network):
     m1, m2, m3 = create_cluster(network)
     assert "jupyterlab" in m3.run("regent template list -o name").split()
