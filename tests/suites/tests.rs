@@ -9,7 +9,6 @@ mod engines;
 mod failover;
 mod faults;
 mod kubernetes;
-mod machines;
 mod openapi;
 mod problems;
 mod saves;

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 
 from machines import eventually
 
@@ -51,6 +52,12 @@ def replace(dead, node, host=None):
     flag = f"--replace {dead.name}"
     successor.run(f"{join_command(node, flag)} {flag}")
     return successor
+
+
+def wait_for(client, command, condition):
+    """Repeats a command of `regent` until its JSON meets a condition of jq. Returns that JSON."""
+    query = f"if {condition} then . else halt_error end"
+    return json.loads(eventually(client.run, f"{command} -o json | jq {shlex.quote(query)}"))
 
 
 def assert_healthy(*nodes):

@@ -2,7 +2,6 @@
 //!
 //! - [`Dev`] runs `regent dev` in a temporary folder: three nodes and an agent without TLS.
 //! - [`tls::Cluster`] runs each node by a command of its own, with certificates.
-//! - [`team::Team`] runs three [`machine`]s, each with a node, a store and an agent.
 //! - [`network`] connects hosts by links that can be cut, [`strace`] observes and fails system calls, [`docker`] starts
 //!   a Docker engine, [`writers`] writes continuously, [`wire`] sends requests and frames without the client.
 //! - [`disk`] makes writes hang, and [`copies`] records when each copy of a session runs.
@@ -25,12 +24,10 @@ pub mod copies;
 mod dev;
 pub mod disk;
 pub mod docker;
-pub mod machine;
 pub mod network;
 mod process;
 pub mod sessions;
 pub mod strace;
-pub mod team;
 pub mod timeouts;
 pub mod tls;
 mod tools;
