@@ -2,29 +2,27 @@
 # shellcheck shell=bash disable=SC2154 # run.sh sets the paths.
 
 agents=(sandbox docker)
+# The agent from `regent init` has the folders of the package, so the second one needs its own.
+DOCKER_AGENT=/var/lib/regent-docker
 
 regent() { timeout "$STEP_TIMEOUT" "$binary" "$@" < /dev/null; }
 
-# Writes the settings below `root`. Both agents use the shipped unit and settings; drop-ins set what differs.
+# Writes drop-ins for the shipped unit, and the files of an image, below `root`.
 configure_cluster() {
-  local agent units=$root/etc/systemd/system
-  regent cert cluster --out "$work/cluster" --node "1=$GUEST" > /dev/null
-  cp "$work"/cluster/node-1/* "$root/etc/regent"
-  sed '/^[23] = /d' deploy/systemd/node.toml > "$root/etc/regent/node.toml"
-  cp "$work/cluster/ca/ca.pem" "$root/etc/regent-agent"
-  sed '/^servers/s/,.*/"/; /^isolation/d' deploy/systemd/agent.toml > "$root/etc/regent-agent/agent.toml"
-  chroot "$root" sh -ec 'chown -R regent: /etc/regent; chown -R regent-agent: /etc/regent-agent'
-  for agent in "${agents[@]}"; do
-    mkdir "$units/regent-agent@$agent.service.d"
-    cat > "$units/regent-agent@$agent.service.d/test.conf" << END
+  local units=$root/etc/systemd/system
+  mkdir "$units"/regent-agent@{one,docker}.service.d
+  cat > "$units/regent-agent@one.service.d/test.conf" << END
 [Service]
-Environment=REGENT_AGENT_ID=$agent REGENT_PLATFORM=$agent REGENT_TOKEN_FILE=/etc/regent-agent/$agent.token
-Environment=REGENT_DATA=/var/lib/regent-agent/$agent REGENT_CPU=8
+Environment=REGENT_PLATFORM=sandbox REGENT_CPU=8 REGENT_PROCESS_PIDS_LIMIT=100
 END
-  done
-  echo Environment=REGENT_PROCESS_PIDS_LIMIT=100 >> "$units/regent-agent@sandbox.service.d/test.conf"
-  printf '%s\n' 'Environment=REGENT_RUNTIME=docker REGENT_DOCKER_PIDS_LIMIT=100' SupplementaryGroups=docker \
-    >> "$units/regent-agent@docker.service.d/test.conf"
+  cat > "$units/regent-agent@docker.service.d/test.conf" << END
+[Service]
+Environment=REGENT_CPU=8 REGENT_DOCKER_PIDS_LIMIT=100
+ExecStart=
+ExecStart=/usr/bin/regent agent run --config $DOCKER_AGENT/agent.toml --replica %i
+ReadWritePaths=$DOCKER_AGENT
+SupplementaryGroups=docker
+END
 
   mkdir -p "$root"/root/image/{bin,config,tmp}
   cp "$root/usr/bin/busybox" "$root/root/image/bin"
@@ -32,19 +30,18 @@ END
 }
 
 set_up_cluster() {
-  local agent token
-  REGENT_TOKEN=$(cat "$work/cluster/admin.token")
-  export REGENT_TOKEN REGENT_URL=https://$GUEST:8000 REGENT_CA_FILE=$work/cluster/ca/ca.pem
+  local token
   guest 'uname -sr; systemctl --version | head -n 1; docker --version; tar -C image -c . | docker import - test:1 > /dev/null'
-  for agent in "${agents[@]}"; do
-    regent agent register "$agent" --platform "$agent" > /dev/null
-    token=$(regent agent token "$agent")
-    guest "echo $token | install -o regent-agent -m 0600 /dev/stdin /etc/regent-agent/$agent.token"
-  done
-  guest 'systemctl --quiet enable --now regent-agent@{sandbox,docker}; sync'
+  guest regent init --name sandbox > /dev/null
+  guest regent cluster ca > "$work/ca.pem"
+  REGENT_TOKEN=$(guest regent token create)
+  export REGENT_TOKEN REGENT_URL=https://$GUEST:8000 REGENT_CA_FILE=$work/ca.pem
+  token=$(regent cluster add --agent)
+  guest "regent join $token --name docker --runtime docker --dir $DOCKER_AGENT; chown -R regent-agent: $DOCKER_AGENT"
+  guest 'systemctl --quiet enable --now regent-agent@docker; sync'
+  wait_for_agents
   apply_template public
   apply_template outbound
-  wait_for_agents
 }
 
 # Creates a template that runs program.sh, and is named after its network.

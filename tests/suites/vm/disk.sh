@@ -21,7 +21,7 @@ make_disk() {
   make_debs
   chroot "$root" dpkg --install /root/regent.deb > /dev/null
   configure_cluster
-  systemctl --quiet --root "$root" enable guest-network nftables regent
+  systemctl --quiet --root "$root" enable guest-network nftables
   mke2fs -q -t ext4 -d "$root" "$work/disk" 16G > /dev/null
   rm -rf "$root"
 }

@@ -1,7 +1,6 @@
 # Starts and stops the guest, and runs commands in it.
 # shellcheck shell=bash disable=SC2154 # run.sh sets the paths.
 
-# The address of node 1 in deploy/systemd/node.toml.
 GUEST=10.0.0.1
 # Both addresses serve HTTP. The first stands for a private network.
 GATEWAY=10.0.0.254

@@ -6,8 +6,8 @@
 #
 # A case is the name of a file in cases/, such as `reboot`. The default is all of them. Logs remain in target/vm/logs.
 #
-# The guest runs a node with a store, and the two agents `sandbox` and `docker`. The command line runs outside, where it is
-# faster. A network namespace contains both sides, so addresses and ports are fixed.
+# `regent init` gives the guest a node with a store, and the agent `sandbox`. `regent join` adds the agent `docker`. The command line
+# runs outside, where it is faster. A network namespace contains both sides, so addresses and ports are fixed.
 # shellcheck source-path=SCRIPTDIR
 set -euo pipefail
 shopt -s inherit_errexit

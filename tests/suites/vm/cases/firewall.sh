@@ -19,8 +19,6 @@ template=outbound create stranger docker --user stranger
 for agent in "${agents[@]}"; do create firewall "$agent"; done
 check_separated
 prints open connection stranger-docker "$INTERNET"
-# Until an admin has read the key, the check fails anyway.
-regent cluster recovery-key > /dev/null
 eventually regent cluster status --check
 
 # Later cases need Docker's rules, also if this one fails.

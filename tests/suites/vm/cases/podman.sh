@@ -8,7 +8,7 @@ token=$(regent agent token refused)
 
 status=0
 output=$(guest "timeout 60 regent agent run --agent-id refused --token $token --servers $REGENT_URL \
-  --ca-file /etc/regent-agent/ca.pem --data /root/refused --runtime docker --docker-host $socket 2>&1") || status=$?
+  --ca-file /var/lib/regent-agent/ca.pem --data /root/refused --runtime docker --docker-host $socket 2>&1") || status=$?
 echo "$output"
 regent agent delete refused
 ((status != 0 && status != 124)) || die "the agent accepted Podman"

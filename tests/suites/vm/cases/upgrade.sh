@@ -1,7 +1,7 @@
 # Sessions keep running through an upgrade of the package, and through restarts of the agents and of the node.
 # shellcheck shell=bash disable=SC2016,SC2154 # run.sh sets the variables.
 
-service_pids() { guest 'systemctl show --property MainPID regent regent-agent@{sandbox,docker}'; }
+service_pids() { guest 'systemctl show --property MainPID regent regent-agent@{one,docker}'; }
 
 # A signal or a second start would add a word.
 check_undisturbed() {
@@ -21,7 +21,7 @@ check_undisturbed
 # The agents still start sessions, although their executable was replaced.
 for agent in "${agents[@]}"; do create upgraded "$agent"; done
 
-guest 'systemctl restart regent-agent@{sandbox,docker}'
+guest 'systemctl restart regent-agent@{one,docker}'
 check_undisturbed
 guest systemctl restart regent
 check_undisturbed
