@@ -13,8 +13,8 @@ install_tools() {
   local tools=$PWD/target/tools/$1
   case $1 in
     tiers)
-      from_apt bsdutils bubblewrap busybox-static docker.io gcc iproute2 iptables libc6-dev libfaketime libnss-wrapper nftables \
-        openssh-client openssh-server procps prometheus python3 restic slirp4netns strace systemd util-linux
+      from_apt bsdutils bubblewrap busybox-static docker.io e2fsprogs gcc iproute2 iptables libc6-dev libfaketime libnss-wrapper \
+        nftables openssh-client openssh-server procps prometheus python3 restic slirp4netns strace systemd util-linux
       command -v npm > /dev/null || from_apt nodejs npm
       cargo nextest --version > /dev/null 2>&1 || cargo install cargo-nextest --locked
       ;;
@@ -68,10 +68,7 @@ install_tools() {
       install_tools cluster
       from_apt openssh-client postgresql
       ;;
-    machines)
-      install_tools set_up
-      from_apt e2fsprogs
-      ;;
+    machines) from_apt bubblewrap e2fsprogs iproute2 iptables jq procps python3 restic slirp4netns systemd util-linux ;;
     openapi)
       from_pip 'openapi-python-client==0.29.*' 'openapi-spec-validator==0.9.*' 'schemathesis==4.*'
       from_npm @types/node@20 openapi-fetch@0.17 openapi-typescript@7 typescript@5
@@ -100,7 +97,7 @@ install_tools() {
       from_conda garage=2
       ;;
     set_up)
-      from_apt bubblewrap chromium curl iproute2 iptables jq libfaketime libnss3-tools openssl pebble procps python3 \
+      from_apt bubblewrap chromium curl e2fsprogs iproute2 iptables jq libfaketime libnss3-tools openssl pebble procps python3 \
         restic slirp4netns strace systemd util-linux
       ;;
     simulation) ;;
