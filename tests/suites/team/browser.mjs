@@ -23,7 +23,9 @@ async function signIn(name) {
 
 /** Runs code in the last cell of the notebook. */
 async function run(code) {
-  await jupyter().getByText(/^Python 3.* \| Idle$/).waitFor();
+  await jupyter()
+    .getByText(/^Python 3.* \| Idle$/)
+    .waitFor();
   await jupyter().locator('.jp-Notebook .cm-content').last().fill(code);
   await page.keyboard.press('Shift+Enter');
 }
@@ -52,14 +54,17 @@ const steps = {
     await page.locator('.heading .state', { hasText: 'Running' }).waitFor();
     [page] = await Promise.all([context.waitForEvent('page'), click('button', /^Open/)]);
     await jupyter().locator('.jp-LauncherCard[data-category=Notebook]').click();
-    await run([
-      // Ignores the machine's source of packages, which the sandbox cannot reach.
-      '%env PIP_CONFIG_FILE=/dev/null',
-      '%pip install --no-index /opt/cowsay-6.1-py3-none-any.whl',
-      'open("result.txt", "w").write(f"answer {6 * 7}"); print("cell", "done")',
-    ].join('\n'));
+    await run(
+      [
+        // Ignores the machine's source of packages, which the sandbox cannot reach.
+        '%env PIP_CONFIG_FILE=/dev/null',
+        '%pip install --no-index /opt/cowsay-6.1-py3-none-any.whl',
+        'open("result.txt", "w").write(f"answer {6 * 7}"); print("cell", "done")',
+      ].join('\n'),
+    );
     await output('cell done');
-    const isSave = (response) => response.request().method() === 'PUT' && response.url().includes('/contents/Untitled.ipynb');
+    const isSave = (response) =>
+      response.request().method() === 'PUT' && response.url().includes('/contents/Untitled.ipynb');
     const saved = page.waitForResponse(isSave);
     await page.keyboard.press('Control+s');
     await jupyter().getByRole('button', { name: 'Rename and Save' }).click();

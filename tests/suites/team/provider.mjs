@@ -5,11 +5,13 @@ import Provider from 'oidc-provider';
 
 const [, redirect] = /redirect URI `(.*?)`/.exec(readFileSync('team.md', 'utf8'));
 const provider = new Provider('https://login.example.org', {
-  clients: [{
-    client_id: 'regent',
-    client_secret: readFileSync('client.secret', 'utf8').trim(),
-    redirect_uris: [redirect],
-  }],
+  clients: [
+    {
+      client_id: 'regent',
+      client_secret: readFileSync('client.secret', 'utf8').trim(),
+      redirect_uris: [redirect],
+    },
+  ],
   claims: { openid: ['sub'], email: ['email', 'email_verified'], groups: ['groups'] },
   findAccount: (_, id) => ({
     accountId: id,
@@ -21,4 +23,6 @@ provider.use(async (context, next) => {
   await next();
   if (typeof context.body === 'string') context.body = context.body.replace(/@import url\(.*?\);/g, '');
 });
-https.createServer({ cert: readFileSync('login.pem'), key: readFileSync('login.key') }, provider.callback()).listen(443);
+https
+  .createServer({ cert: readFileSync('login.pem'), key: readFileSync('login.key') }, provider.callback())
+  .listen(443);
