@@ -4,13 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use regent_harness::until;
-use regent_raft::{
-    Alarm, CallError, Health, Options, ProposeError, ReadError, Role, SnapshotPolicy, Storage,
-};
-use regent_state::operation::PutTemplate;
-use regent_state::record::{Manifest, Needs, TemplateFields, TemplateSettings};
-use regent_state::{Operation, Request};
-use regent_types::{NodeId, TemplateName};
+use regent_raft::{CallError, Health, Options, ProposeError, ReadError, Role, SnapshotPolicy, Storage};
+use regent_types::NodeId;
 use tokio::time::{Instant, sleep};
 
 use crate::support::{Cluster, Test, failure, make_user, soon, start, within};
@@ -348,6 +343,12 @@ async fn cluster_time_is_consistent_and_monotonic() -> Test {
 #[cfg(feature = "testing")]
 #[tokio::test(flavor = "multi_thread")]
 async fn diverged_node_stops_serving() -> Test {
+    use regent_raft::Alarm;
+    use regent_state::operation::PutTemplate;
+    use regent_state::record::{Manifest, Needs, TemplateFields, TemplateSettings};
+    use regent_state::{Operation, Request};
+    use regent_types::TemplateName;
+
     let cluster = Cluster::start().await;
     cluster.connected().await;
     let odd = cluster.leader().await;

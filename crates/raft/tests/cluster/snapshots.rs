@@ -6,10 +6,10 @@ use std::fs;
 use std::path::Path;
 
 use regent_harness::until;
-use regent_raft::{SnapshotPolicy, StartError};
+use regent_raft::SnapshotPolicy;
 use regent_state::Operation;
 
-use crate::support::{Cluster, Test, make_user, soon, start};
+use crate::support::{Cluster, Test, make_user, soon};
 
 /// Maximum attempts to create a situation in which a node needs a snapshot. openraft decides when the leader
 /// purges its log.
@@ -91,6 +91,11 @@ async fn leader_replaces_damaged_snapshot_before_sending() -> Test {
 #[cfg(feature = "testing")]
 #[tokio::test(flavor = "multi_thread")]
 async fn node_without_usable_snapshot_needs_one_from_a_peer() -> Test {
+    use regent_raft::StartError;
+    use regent_raft::workbench::Workbench;
+
+    use crate::support::start;
+
     let mut cluster = Cluster::start_with(SnapshotPolicy { every: 30, keep: 5 }).await;
     let victim = cluster.follower().await;
     let mut written = 0;
@@ -99,7 +104,7 @@ async fn node_without_usable_snapshot_needs_one_from_a_peer() -> Test {
         written += 80;
         cluster.converge().await;
         cluster.stop_node(victim).await;
-        let mut log = regent_raft::workbench::Workbench::on(&cluster.disks[&victim])?;
+        let mut log = Workbench::on(&cluster.disks[&victim])?;
         let purged = log.contents().await?.purged;
         log.close().await;
         if purged.is_some() {
