@@ -113,7 +113,7 @@ fn browser(cluster: &Cluster, session: &Session) -> Client {
         ca: Some(cluster.file("public-ca.pem")),
         identity: None,
     };
-    Client::builder()
+    regent_harness::http_builder()
         .tls_backend_preconfigured(ClientConfig::clone(&trust.client_config().unwrap()))
         .resolve(
             &format!("{}.{DOMAIN}", session.name),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use regent_client::{Proxies, proxy_settings};
 use regent_types::template::{MAX_ICON_BYTES, icon_type};
 use reqwest::Url;
 use tokio::io::AsyncReadExt as _;
@@ -57,9 +58,10 @@ impl Icons {
         // A name lookup that has started would delay the end of the command.
         ensure!(Instant::now() < self.deadline, "timed out");
         let agent = concat!("regent/", env!("CARGO_PKG_VERSION"));
-        let http = self
-            .http
-            .get_or_init(|| reqwest::Client::builder().user_agent(agent).build());
+        let http = self.http.get_or_init(|| {
+            let proxy = proxy_settings(Proxies::from_env());
+            reqwest::Client::builder().proxy(proxy).user_agent(agent).build()
+        });
         let http = http.as_ref().map_err(|error| anyhow!("{error}"))?;
         let mut response = http.get(url).send().await?;
         ensure!(response.status().is_success(), "status {}", response.status());
