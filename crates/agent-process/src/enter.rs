@@ -92,12 +92,9 @@ pub(crate) fn main(
     if !cwd.is_empty()
         && let Err(error) = std::env::set_current_dir(home.join(cwd))
     {
+        let message = format!("regent: cannot change to {}: {error}\n", cwd.display());
         // Fails only if the reader has ended.
-        let _ = writeln!(
-            io::stderr(),
-            "regent: cannot change to {}: {error}",
-            cwd.display()
-        );
+        let _ = io::stderr().write_all(message.as_bytes());
         return ExitCode::from(CANNOT_EXECUTE);
     }
     let error = match prepare(mode == Mode::Terminal.as_str()) {
@@ -128,7 +125,7 @@ pub(crate) fn main(
     // Both fail only if the reader has ended.
     let _ = match parent {
         Some(Ok(parent)) => channel::send(parent, &Reply::Failed(Failure { reason, permanent }), &[]),
-        _ => writeln!(io::stderr(), "regent: {reason}"),
+        _ => io::stderr().write_all(format!("regent: {reason}\n").as_bytes()),
     };
     ExitCode::from(code)
 }

@@ -51,7 +51,9 @@ pub fn main() -> ExitCode {
     if let Some(code) = regent_agent_docker::run_internal() {
         return code;
     }
-    regent_panics::exit_on_panic(logging::report_panic, || logging::stop(None));
+    regent_panics::exit_on_panic(logging::report_panic, |panic| {
+        logging::stop(Some(&anyhow::anyhow!("{panic}")))
+    });
     regent_commands::main(args::tree, |matches, global| {
         match Command::from_arg_matches(matches) {
             Err(error) if error.kind() == ErrorKind::InvalidSubcommand => None,
@@ -129,9 +131,9 @@ fn run_service(
     traces: Option<Traces>,
     service: impl Future<Output = anyhow::Result<ExitCode>>,
 ) -> anyhow::Result<ExitCode> {
+    let runtime = tokio_runtime::multi_threaded()?;
     logging::start(log_format, traces.as_ref())?;
     unknown_variables::warn();
-    let runtime = tokio_runtime::multi_threaded()?;
     let result = runtime.block_on(service);
     // Ends all tasks, which closes their spans before the last export.
     runtime.shutdown_timeout(BLOCKING_WORK_TIMEOUT);

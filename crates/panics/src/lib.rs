@@ -49,12 +49,12 @@ pub async fn contain<F: Future>(future: F) -> Result<F::Output, Panicked> {
 /// `before_exit` before the process ends, to flush buffered output.
 pub fn exit_on_panic(
     report: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static,
-    before_exit: impl Fn() + Send + Sync + 'static,
+    before_exit: impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static,
 ) {
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
         if !CONTAINED.get() {
-            before_exit();
+            before_exit(panic);
             std::process::exit(EXIT_CODE);
         }
     }));

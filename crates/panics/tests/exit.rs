@@ -18,7 +18,7 @@ async fn only_uncontained_panics_end_the_process() {
 }
 
 async fn panic_in(place: &str) {
-    exit_on_panic(|panic| eprintln!("{panic}"), || ());
+    exit_on_panic(|panic| eprintln!("{panic}"), |_| ());
     let contained = contain(async {
         tokio::task::yield_now().await;
         panic!("in one request");
