@@ -22,7 +22,7 @@ fix:
 # Cause random faults in a cluster of real processes and check the results: --seconds N --seed S --nodes N
 # (docs/internals/testing-faults.md).
 faults *ARGS:
-    REGENT_TEST_FAULTS="{{ARGS}}" cargo test --locked --features testing --test blackbox suites::faults::long -- --ignored --nocapture
+    REGENT_TEST_FAULTS="{{ARGS}}" cargo test --locked --workspace --features testing --test blackbox suites::faults::long -- --ignored --nocapture
 
 # Upgrade and downgrade a cluster under load, between this tree and OLD: a git revision, or the path of its binary.
 upgrade-test OLD NEW="target/debug/regent":
