@@ -297,7 +297,9 @@ async fn waits_for_manually_acquired_lease(dev: &Dev) {
 /// A package upgrade replaces the executable. `hold` then failed to start its watchdog and exited with 125.
 async fn survives_upgrade_while_waiting(dev: &Dev) {
     dev.cli_output(&["lease", "acquire", "upgrade", "--holder", "a", "--ttl", "60s"]);
-    let executable = dev.path().join("upgraded-regent");
+    // Beside the build, because the temporary folder may forbid programs.
+    let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let executable = folder.path().join("upgraded-regent");
     // In another process: processes that other tests start could otherwise inherit the file while it is written.
     let copied = Command::new("sh")
         .args(["-c", r#"ln "$0" "$1" 2> /dev/null || cp "$0" "$1""#, regent()])

@@ -253,6 +253,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs fallocate in the temporary folder"]
     fn reserved_write_uses_preallocated_disk_space() {
         use std::os::unix::fs::MetadataExt as _;
         let folder = tempfile::tempdir().unwrap();

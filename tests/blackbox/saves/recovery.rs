@@ -52,7 +52,16 @@ pub(crate) async fn last_saves_return(dev: &mut Dev) {
     run(dev, "session create idle --name new --home new --wait");
     assert_eq!(shell(dev, "new", "cat file"), "wednesday\n");
     dev.api(0).get("homes/gone").await.is(404);
-    wait_for(dev, "cluster", |status| status["problems"] == json!([])).await;
+    regent_harness::eventually_matches(
+        "a status without problems",
+        async || dev.client().cluster().await,
+        |status| {
+            status
+                .as_ref()
+                .is_ok_and(|status| regent_harness::problems(status).is_empty())
+        },
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
