@@ -6,7 +6,6 @@ use serde_json::json;
 use crate::homes::run;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "variation"]
 async fn template_is_unavailable_until_its_program_is_installed() {
     let dev = Dev::single();
     let admin = dev.client();

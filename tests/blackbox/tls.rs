@@ -128,7 +128,6 @@ async fn nodes_agents_and_clients_trust_the_ca_of_their_cluster() {
 }
 
 #[tokio::test]
-#[ignore = "variation"]
 async fn node_renews_and_requires_certificates() {
     let mut cluster = Cluster::new(1);
     cluster.start_all();

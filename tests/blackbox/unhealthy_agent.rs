@@ -9,7 +9,6 @@ use crate::recovery::flag;
 
 /// Regression: a broken agent stayed the least loaded one, all new sessions failed there, and the status found no problem.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "variation"]
 async fn sessions_avoid_a_broken_agent() {
     let dev = Dev::start_with(&["--nodes", "1", "--agents", "2"]);
     let (client, [good, broken]) = (dev.client(), [0, 1].map(|n| &dev.file.agents[n]));

@@ -416,6 +416,16 @@ proptest! {
     }
 }
 
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 8, ..ProptestConfig::default() })]
+
+    /// A sample of the property above, for the first tier.
+    #[test]
+    fn replicas_agree_on_a_few_stories(story in choices(160), snapshot_at in 0_usize..160) {
+        tell(&story, snapshot_at).verify();
+    }
+}
+
 /// Checks that the generator reaches the interesting states. Otherwise the properties would prove nothing.
 #[test]
 #[ignore = "slow"]
