@@ -28,5 +28,7 @@ docker run --rm --init --privileged --cgroupns host --volume /tmp --volume "$too
     git config --global safe.directory /src
     rustup component add clippy rustfmt
     apt-get update -q
+    # The disks of machines need more loop devices than the container has at its start.
+    for number in {0..255}; do [ -e /dev/loop$number ] || mknod /dev/loop$number b 7 $number; done
     ln -s "$TOOLS"/bin/{cargo-nextest,micromamba,node,npm,npx} /usr/local/bin
     exec "$@"' bash "$@"
