@@ -52,7 +52,7 @@ pub fn main() -> ExitCode {
         return code;
     }
     regent_panics::exit_on_panic(logging::report_panic, |panic| {
-        logging::stop(Some(&anyhow::anyhow!("{panic}")))
+        logging::stop(Some(&anyhow::anyhow!("{panic}")));
     });
     regent_commands::main(args::tree, |matches, global| {
         match Command::from_arg_matches(matches) {
