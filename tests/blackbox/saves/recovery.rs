@@ -54,11 +54,11 @@ pub(crate) async fn last_saves_return(dev: &mut Dev) {
     dev.api(0).get("homes/gone").await.is(404);
     regent_harness::eventually_matches(
         "a status without problems",
-        async || dev.client().cluster().await,
+        async || dev.client().cluster().await.ok(),
         |status| {
             status
                 .as_ref()
-                .is_ok_and(|status| regent_harness::problems(status).is_empty())
+                .is_some_and(|status| regent_harness::problems(status).is_empty())
         },
     )
     .await;
