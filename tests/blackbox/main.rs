@@ -45,6 +45,7 @@ mod monitoring;
 mod node_loss;
 mod openapi;
 mod process;
+mod proxy;
 mod readiness;
 mod recovery;
 mod replicas;

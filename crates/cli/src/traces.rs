@@ -120,10 +120,12 @@ impl Collector {
             Trust::none()
         }
         .with_context(|| format!("cannot export traces to {}", endpoint.as_str()))?;
+        let proxies = Proxies::from_env();
+        proxies.check(endpoint.as_str())?;
         let http = Client::builder()
             .tls_backend_preconfigured(ClientConfig::clone(&tls))
             .timeout(EXPORT_TIMEOUT)
-            .proxy(proxy_settings(Proxies::from_env()))
+            .proxy(proxy_settings(proxies))
             .redirect(reqwest::redirect::Policy::none())
             .user_agent(concat!("regent/", env!("CARGO_PKG_VERSION")))
             .build()?;

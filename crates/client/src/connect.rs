@@ -30,7 +30,8 @@ pub(crate) fn proxy_of(proxies: &Proxies, server: &Url) -> Result<Option<Proxy>,
         .map_err(|error| Error::Configuration(error.to_string()))
 }
 
-/// Returns proxy settings for an HTTP client that replace the defaults of reqwest.
+/// Returns proxy settings for an HTTP client that replace the defaults of reqwest. The caller must
+/// [check](Proxies::check) each URL.
 pub fn proxy_settings(proxies: Proxies) -> reqwest::Proxy {
     reqwest::Proxy::custom(move |url| Some(proxy_of(&proxies, url).ok()??.url().to_owned()))
 }

@@ -72,6 +72,16 @@ impl Proxies {
         }
     }
 
+    /// Fails if the proxy for a URL is unsupported. Call it before each request of reqwest, whose hook for proxies cannot fail
+    /// and would connect directly.
+    pub fn check(&self, url: &str) -> Result<(), UnsupportedProxy> {
+        // No request is sent to an invalid URL.
+        if let Ok(server) = url.parse() {
+            self.of(&server)?;
+        }
+        Ok(())
+    }
+
     /// Returns the proxy for an `http` or `https` URL, or `None` for a direct connection.
     pub fn of(&self, server: &Uri) -> Result<Option<Proxy>, UnsupportedProxy> {
         let (given, variable) = match server.scheme_str() {
@@ -93,7 +103,7 @@ impl Proxies {
             })),
             None => Err(UnsupportedProxy {
                 proxy: without_password(&given).to_owned(),
-                server: server.to_string().trim_end_matches('/').to_owned(),
+                server: server.host().unwrap_or_default().to_owned(),
                 variable,
             }),
         }

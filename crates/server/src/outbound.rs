@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use axum::BoxError;
 use regent_dial::Proxies;
 use regent_tls::{ClientConfig, Trust};
-use reqwest::Url;
+use reqwest::{RequestBuilder, Response, Url};
 
 /// Returns a client that follows no redirects. It trusts only the CAs in the PEM text `ca`, or else those of the system.
 pub(crate) fn client(ca: Option<&str>, timeout: Duration) -> Result<reqwest::Client, String> {
@@ -24,6 +25,14 @@ pub(crate) fn client(ca: Option<&str>, timeout: Duration) -> Result<reqwest::Cli
         .user_agent(concat!("regent/", env!("CARGO_PKG_VERSION")))
         .build()
         .map_err(|error| error.to_string())
+}
+
+/// Sends a request of a [`client`]. Fails if the proxy for its URL is unsupported.
+pub(crate) async fn send(request: RequestBuilder) -> Result<Response, BoxError> {
+    let (client, request) = request.build_split();
+    let request = request?;
+    Proxies::from_env().check(request.url().as_str())?;
+    Ok(client.execute(request).await?)
 }
 
 /// Returns an error with its causes. Only the last of them says why a request has failed.

@@ -240,7 +240,8 @@ impl HttpClient for Transport {
         let failed = |error: reqwest::Error| instant_acme::Error::Other(error.into());
         Box::pin(async move {
             let request = request.map(reqwest::Body::wrap).try_into().map_err(failed)?;
-            let response = http::Response::from(client.execute(request).await.map_err(failed)?);
+            let response = outbound::send(reqwest::RequestBuilder::from_parts(client, request)).await;
+            let response = http::Response::from(response.map_err(instant_acme::Error::Other)?);
             Ok(response
                 .map(|body| http_body_util::Limited::new(body, MAX_RESPONSE_BYTES))
                 .into())

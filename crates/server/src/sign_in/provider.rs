@@ -141,11 +141,9 @@ pub(crate) fn secure_url(text: &str) -> std::result::Result<Url, String> {
 /// Returns the JSON object of a successful response, or of an OAuth error, which has the member `error`.
 pub(super) async fn send(request: RequestBuilder) -> std::result::Result<Value, String> {
     let describe = |error: reqwest::Error| crate::outbound::describe(&error);
-    let mut response = request
-        .header("accept", "application/json")
-        .send()
+    let mut response = crate::outbound::send(request.header("accept", "application/json"))
         .await
-        .map_err(describe)?;
+        .map_err(|error| crate::outbound::describe(&*error))?;
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(describe)? {
         body.extend_from_slice(&chunk);

@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use regent_client::{Proxies, proxy_settings};
 use regent_types::template::{MAX_ICON_BYTES, icon_type};
 use reqwest::Url;
+use reqwest::redirect::Policy;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::Instant;
 
@@ -57,11 +58,8 @@ impl Icons {
     async fn download(&self, url: Url) -> anyhow::Result<Vec<u8>> {
         // A name lookup that has started would delay the end of the command.
         ensure!(Instant::now() < self.deadline, "timed out");
-        let agent = concat!("regent/", env!("CARGO_PKG_VERSION"));
-        let http = self.http.get_or_init(|| {
-            let proxy = proxy_settings(Proxies::from_env());
-            reqwest::Client::builder().proxy(proxy).user_agent(agent).build()
-        });
+        Proxies::from_env().check(url.as_str())?;
+        let http = self.http.get_or_init(http_client);
         let http = http.as_ref().map_err(|error| anyhow!("{error}"))?;
         let mut response = http.get(url).send().await?;
         ensure!(response.status().is_success(), "status {}", response.status());
@@ -73,6 +71,20 @@ impl Icons {
         }
         Ok(image)
     }
+}
+
+fn http_client() -> reqwest::Result<reqwest::Client> {
+    let redirects = Policy::custom(
+        |attempt| match Proxies::from_env().check(attempt.url().as_str()) {
+            Ok(()) => Policy::default().redirect(attempt),
+            Err(error) => attempt.error(error),
+        },
+    );
+    reqwest::Client::builder()
+        .proxy(proxy_settings(Proxies::from_env()))
+        .redirect(redirects)
+        .user_agent(concat!("regent/", env!("CARGO_PKG_VERSION")))
+        .build()
 }
 
 async fn read(icon: &str, folder: &Path) -> anyhow::Result<Vec<u8>> {
