@@ -13,8 +13,8 @@ install_tools() {
   local tools=$PWD/target/tools/$1
   case $1 in
     tiers)
-      from_apt bsdutils bubblewrap busybox-static docker.io e2fsprogs gcc iproute2 iptables libc6-dev libfaketime libnss-wrapper \
-        nftables openssh-client openssh-server procps prometheus python3 restic slirp4netns strace systemd util-linux
+      from_apt bsdutils bubblewrap busybox-static docker.io e2fsprogs gcc iproute2 iptables jq libc6-dev libfaketime \
+        libnss-wrapper nftables openssh-client openssh-server procps prometheus python3 restic slirp4netns strace systemd util-linux
       command -v npm > /dev/null || from_apt nodejs npm
       cargo nextest --version > /dev/null 2>&1 || cargo install cargo-nextest --locked
       ;;
@@ -173,7 +173,7 @@ from_npm() {
   once "$tools/node_modules" npm install --prefix "$tools" --no-save --ignore-scripts --no-audit --no-fund "$@"
 }
 
-# Creates a folder anew with a command, unless the same command has completed it before. A change of the file $manifest
+# Creates a folder again with a command, unless the same command has completed it before. A change of the file $manifest
 # counts as another command.
 once() (
   folder=$1
