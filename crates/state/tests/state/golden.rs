@@ -3,7 +3,7 @@
 //! Logs and snapshots outlive the program that wrote them. `golden/requests.txt` contains one encoded example of each
 //! operation, in hexadecimal. `results.txt` and `states.txt` have what the same story produced in version 0.1.
 //! `REGENT_UPDATE_GOLDEN=1` adds missing operations and files. From the first release on, existing lines must not
-//! change. Until then, delete the files to write them anew.
+//! change. Until then, delete the files to write them again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
