@@ -232,10 +232,11 @@ suite_team() {
 }
 
 suite_vm() {
-  [ -n "${REGENT_TEST_BINARY-}" ] || build
+  # On an emulated processor, a debug build misses the default timeouts.
+  [ -n "${REGENT_TEST_BINARY-}" ] || cargo build --release --locked
   local cases
   read -ra cases <<< "${REGENT_TEST_CASES-}"
-  tests/suites/vm/run.sh "${REGENT_TEST_BINARY:-target/debug/regent}" "${cases[@]}"
+  tests/suites/vm/run.sh "${REGENT_TEST_BINARY:-target/release/regent}" "${cases[@]}"
 }
 
 suite_windows() {
