@@ -70,10 +70,12 @@ async fn sessions_and_commands(dev: &Dev) {
         dev.json(&["session", "set", name, "--tag", "u"])["tags"],
         json!(["u"])
     );
+    // `stop` once deleted the session with its files.
+    assert_eq!(dev.cli(&["session", "stop", name]).0, 2);
     for (action, state) in [
         ("hibernate", "hibernated"),
         ("wake", "running"),
-        ("stop", "terminated"),
+        ("delete", "terminated"),
     ] {
         let response = dev.json(&["session", action, name]);
         assert_eq!(response["name"], name);

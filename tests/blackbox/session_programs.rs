@@ -167,7 +167,7 @@ async fn sessions_have_names_and_parameters() {
         .await
         .problem(403, "forbidden");
 
-    dev.cli_output(&["session", "stop", "web"]);
+    dev.cli_output(&["session", "delete", "web"]);
     session_state(&dev.client(), &"web".parse().unwrap(), SessionState::Terminated).await;
     let second = create(&dev, &["sleep", "--name", "web"]);
     assert_eq!(

@@ -56,7 +56,7 @@ async fn several_sessions(dev: &Dev) {
     assert!(session("wake a --wait").contains("running"));
     assert!(session("create sleep --name b --wait").contains("running"));
 
-    let (code, out, err) = dev.cli(&["session", "stop", "a", "none", "b", "--wait", "-q"]);
+    let (code, out, err) = dev.cli(&["session", "delete", "a", "none", "b", "--wait", "-q"]);
     assert_eq!((code, out.as_str()), (1, "a\nb\n"), "{err}");
     assert!(err.contains("session_not_found"), "{err}");
     assert_eq!(session("list -q"), "");

@@ -75,7 +75,7 @@ async fn files_outlive_the_program_until_the_session_is_stopped() {
         has_starts(&dev, "w", starts).await;
     }
 
-    dev.cli_output(&["session", "stop", "w"]);
+    dev.cli_output(&["session", "delete", "w"]);
     session_state(&dev.client(), &name("w"), SessionState::Terminated).await;
     assert!(
         dev.cli_error(&["session", "restart", "w"])

@@ -278,7 +278,7 @@ def test_life_cycle(client: Client) -> None:
         session.restart()
         session.wait()
     session.wait("terminated")
-    session.stop()
+    session.delete()
     with pytest.raises(errors.WrongState):
         session.exec(["true"])
     with pytest.raises(errors.SessionEnded):

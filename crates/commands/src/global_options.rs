@@ -235,7 +235,7 @@ fn is_used(path: &[&str], option: &str) -> bool {
             path,
             [.., "list"]
                 | ["session" | "user", "create"]
-                | ["session", "stop" | "restart" | "hibernate" | "wake"]
+                | ["session", "delete" | "restart" | "hibernate" | "wake"]
         ),
         "url" | "context" => connects && !runs_service,
         _ => connects,

@@ -235,7 +235,7 @@ pub(crate) async fn assert_session_opens(engine: &Engine, node: &str, cluster: &
 
 /// Stops a session and waits until its container is removed.
 pub(crate) async fn delete_session(engine: &Engine, node: &str, session: &str) {
-    run_regent(engine, node, &["session", "stop", session]).unwrap();
+    run_regent(engine, node, &["session", "delete", session]).unwrap();
     eventually("the container to be removed", || async {
         let label = format!("label=regent.session={session}");
         engine

@@ -208,7 +208,6 @@ class Session(_Wrapper[AsyncSession]):
     refresh = _call(AsyncSession.refresh)
     wait = _call(AsyncSession.wait)
     delete = _call(AsyncSession.delete)
-    stop = _call(AsyncSession.stop)
     set_lifetime = _call(AsyncSession.set_lifetime)
     hibernate = _call(AsyncSession.hibernate)
     wake = _call(AsyncSession.wake)

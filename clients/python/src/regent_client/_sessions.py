@@ -219,10 +219,6 @@ class AsyncSession:
         with contextlib.suppress(NotFound):
             await self._act("DELETE")
 
-    async def stop(self) -> None:
-        """Alias of `delete`."""
-        await self.delete()
-
     async def _act(self, method: str, *action: str, body: Any = None) -> None:
         # The id protects a later session with this name.
         await self._transport.call(method, self._route(*action, id=self.record.get("id")), body)

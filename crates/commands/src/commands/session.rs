@@ -73,7 +73,6 @@ pub(crate) enum Command {
     /// Start the programs of sessions again, with the same names, addresses and files; also after a failure.
     Restart(RestartArgs),
     /// End sessions and delete their files. Persistent homes stay.
-    #[command(alias = "stop")]
     Delete(ActionArgs),
     /// Pause or stop sessions until they are woken. Also cancels a wake that waits for room.
     Hibernate(ActionArgs),

@@ -64,7 +64,7 @@ impl Scenarios {
         assert_eq!(log(&["--tail", "2"]), end);
         assert_eq!(log(&["--tail", "0"]), b"");
         assert_eq!(log(&["--since", "2999-01-01T00:00:00Z"]), b"");
-        self.succeed(0, &["stop", "bytes"]);
+        self.succeed(0, &["delete", "bytes"]);
         self.state(1, "bytes", SessionState::Terminated).await;
         assert!(log(&[]) == written, "the saved log differs");
     }
@@ -153,7 +153,7 @@ impl Scenarios {
         more_lines("lines after the restart of the agent").await;
         self.dev.kill_node(0);
         more_lines("lines through another node").await;
-        self.succeed(1, &["stop", "lines"]);
+        self.succeed(1, &["delete", "lines"]);
         self.state(1, "lines", SessionState::Terminated).await;
         assert!(client.wait().unwrap().success(), "the log ends with the session");
 

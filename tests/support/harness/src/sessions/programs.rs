@@ -165,7 +165,7 @@ impl Scenarios {
             runs().then_some(())
         })
         .await;
-        self.succeed(1, &["stop", SESSION]);
+        self.succeed(1, &["delete", SESSION]);
         self.state(1, SESSION, SessionState::Terminated).await;
     }
 }

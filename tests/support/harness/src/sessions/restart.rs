@@ -24,6 +24,6 @@ impl Scenarios {
         has_starts("g1 g2").await;
         self.succeed(2, &["restart", "work", "--wait"]);
         has_starts("g1 g2 g3").await;
-        self.succeed(2, &["stop", "work"]);
+        self.succeed(2, &["delete", "work"]);
     }
 }

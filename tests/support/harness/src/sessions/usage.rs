@@ -16,6 +16,6 @@ impl Scenarios {
         self.succeed(2, &["hibernate", "measured", "--wait"]);
         let (code, _, errors) = self.run(1, &["top", "measured"]);
         assert!(code == 1 && errors.contains("is hibernated"), "{errors}");
-        self.succeed(2, &["stop", "measured", "--wait"]);
+        self.succeed(2, &["delete", "measured", "--wait"]);
     }
 }
