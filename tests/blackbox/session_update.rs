@@ -1,6 +1,7 @@
 //! `regent session restart --update` gives a session its current template or another size, and keeps the rest.
 
-use regent_harness::Dev;
+use regent_harness::{Dev, session_state};
+use regent_types::session::SessionState;
 use serde_json::json;
 
 use crate::homes::{run, shell};
@@ -64,4 +65,49 @@ async fn apply_version(dev: &Dev, version: &str) {
     } });
     let manifest = serde_json::from_value(template).unwrap();
     dev.client().apply_template(&manifest).await.unwrap();
+}
+
+/// Regression: guests got the reason of a state, which can name the owner's files, on pages and in errors.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
+async fn guest_learns_neither_reasons_nor_saves() {
+    let dev = Dev::single();
+    let owner = dev.api(0);
+    apply_version(&dev, "one").await;
+    run(&dev, "session create page --name s --home work --wait");
+    run(&dev, "home snapshot work first");
+    let guest = owner.user("guest", "user").await;
+    run(&dev, "session share s --user guest");
+    let name = "s".parse().unwrap();
+    let owners_tab = Browser::open(&owner, &name, &owner).await;
+    let guests_tab = Browser::open(&guest, &name, &owner).await;
+
+    // The end of the program can interrupt this command.
+    dev.cli(&[
+        "session",
+        "exec",
+        "s",
+        "--",
+        "sh",
+        "-c",
+        "kill -KILL $(cat ~/pid)",
+    ]);
+    let reason = session_state(&dev.client(), &name, SessionState::Failed)
+        .await
+        .reason;
+    let reason = reason.split(';').next().unwrap();
+
+    for (caller, tab, is_owner) in [(&owner, owners_tab, true), (&guest, guests_tab, false)] {
+        let record = caller.get("sessions/s").await;
+        assert_eq!(record.body["savedAt"].is_string(), is_owner, "{}", record.text);
+        for answer in [
+            record,
+            caller.post("sessions/s/open", json!({})).await,
+            tab.get(&owner, "/").await,
+            tab.get(&owner, "/.regent/status").await,
+        ] {
+            assert!(answer.text.contains("failed"), "{}", answer.text);
+            assert_eq!(answer.text.contains(reason), is_owner, "{}", answer.text);
+        }
+    }
 }

@@ -107,17 +107,61 @@ fn folders(options: &record::SessionOptions) -> Vec<api::SessionFolder> {
     options.placement.folders.iter().map(folder).collect()
 }
 
-/// Removes the texts of the owner, the program and the agent, which guests of a shared session do not need.
-pub(super) fn for_guest(mut shown: api::Session) -> api::Session {
-    shown.status.message.clear();
+/// Returns the part of a session that its guests may see. It names each field, so that a new one needs a decision.
+pub(super) fn for_guest(full: api::Session) -> api::Session {
     api::Session {
+        // Identity and addresses.
+        name: full.name,
+        id: full.id,
+        user: full.user,
+        template: full.template,
+        agent_id: full.agent_id,
+        ports: full.ports,
+
+        // State and times.
+        state: full.state,
+        status: api::SessionStatus {
+            phase: full.status.phase,
+            url: full.status.url,
+            last_activity: full.status.last_activity,
+            message: String::new(),
+        },
+        agent_offline: full.agent_offline,
+        program_runs: full.program_runs,
+        sleep: full.sleep,
+        outdated: full.outdated,
+        deleted: full.deleted,
+        generation: full.generation,
+        restarts: full.restarts,
+        exit: full.exit,
+        created_at: full.created_at,
+        updated_at: full.updated_at,
+        drain_deadline: full.drain_deadline,
+
+        // Settings that affect the work of a guest.
+        isolation: full.isolation,
+        resources: full.resources,
+        persistent_home: full.persistent_home,
+        idle_timeout: full.idle_timeout,
+        stop_after: full.stop_after,
+        max_session_duration: full.max_session_duration,
+        restart: full.restart,
+        on_host_lost: full.on_host_lost,
+        exclusive: full.exclusive,
+
+        // Hidden: everything about files, and the texts of the owner, the program and the agent.
+        home: None,
+        folders: Vec::new(),
+        files_kept_until: None,
+        saved_at: None,
+        save_status: None,
         reason: String::new(),
+        size: None,
         tags: Vec::new(),
         metadata: stored_json::object(""),
-        home: None,
         last_output: None,
         shared_with: api::SharedWith::default(),
-        ..shown
+        program: None,
     }
 }
 

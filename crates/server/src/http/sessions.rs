@@ -481,7 +481,7 @@ pub(super) async fn open(
     )
     .await?;
     if session.state.is_final() {
-        return Err(ended(&request.app, &session));
+        return Err(ended(&request.app, &request.caller, &session));
     }
     let port = body.port.map(std::num::NonZeroU16::get);
     listed_ports::for_browser(&session, port)?;

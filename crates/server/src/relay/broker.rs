@@ -12,7 +12,7 @@ use regent_types::stream::{StreamId, StreamReply, StreamTarget};
 use regent_types::{AgentId, Code, Problem, SessionName, StartId};
 use tokio::time::{Instant, timeout_at};
 
-use super::reasons::{RECONNECT_TIMEOUT, agent_offline, describe, is_open};
+use super::reasons::{RECONNECT_TIMEOUT, agent_offline, describe_for_guest, is_open};
 use crate::agents::waiting_streams::WaitingStreams;
 use crate::leader::client::{LeaderClient, StreamRequestError};
 
@@ -166,7 +166,8 @@ impl StreamBroker {
                 return Err(refused);
             };
             if !matches!(timeout_at(started + timeout, applied.changed()).await, Ok(Ok(()))) {
-                let late = Problem::new(Code::AgentUnreachable, describe(&session));
+                // The broker does not know the caller.
+                let late = Problem::new(Code::AgentUnreachable, describe_for_guest(&session));
                 return Err(if is_restarting { late } else { refused });
             }
         }

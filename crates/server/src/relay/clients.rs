@@ -23,7 +23,7 @@ use regent_types::{AgentId, Code, Principal, Problem, Revision, SessionId, Sessi
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::reasons::{agent_offline, describe};
+use super::reasons::{agent_offline, describe, describe_for_guest};
 use super::recent_accesses::RecentAccesses;
 use crate::api::error::{ApiError, Result, not_serving};
 use crate::auth::caller::AuthenticatedCaller;
@@ -272,7 +272,11 @@ impl Client {
         let is_over = session.state.stop_command().is_some()
             || ended_at.is_some_and(|at| at.0 + LAST_BYTES_TIMEOUT_MS <= now);
         if (is_silent || is_over) && self.access != SessionAccess::Log {
-            return Some(Problem::new(Code::WrongState, describe(session)));
+            let detail = match self.access {
+                SessionAccess::Link | SessionAccess::Pages => describe_for_guest(session),
+                SessionAccess::Ports | SessionAccess::Log | SessionAccess::Program(_) => describe(session),
+            };
+            return Some(Problem::new(Code::WrongState, detail));
         }
         (session.agent != self.agent).then(|| {
             let detail = format!("session {} has left its agent; connect again", session.name);

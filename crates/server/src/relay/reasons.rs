@@ -34,14 +34,18 @@ pub(crate) fn is_asleep(session: &Session) -> bool {
     )
 }
 
-/// Returns the state of a session with its reason.
+/// Returns the state of a session with its reason. The reason can name files, so guests must not get it.
 pub(crate) fn describe(session: &Session) -> String {
-    let name = &session.name;
-    let state = session.state.as_str();
+    let state = describe_for_guest(session);
     match &*session.message() {
-        "" => format!("session {name} is {state}"),
-        message => format!("session {name} is {state}: {message}"),
+        "" => state,
+        message => format!("{state}: {message}"),
     }
+}
+
+/// Returns the state of a session without its reason.
+pub(crate) fn describe_for_guest(session: &Session) -> String {
+    format!("session {} is {}", session.name, session.state.as_str())
 }
 
 /// Returns the error for a session whose agent has been offline for at least `timeout`.

@@ -38,7 +38,7 @@ use self::origin::Sender;
 use self::viewer::ViewedRequest;
 use super::access::{admit_as, check_port, record};
 use super::listed_ports;
-use super::wake::{IfHibernated, session_of, wait_until_running, wake};
+use super::wake::{IfHibernated, is_guest, session_of, wait_until_running, wake};
 use crate::api::error::{ApiError, Result, Unrendered};
 use crate::app::AppState;
 use crate::auth::caller::{AuthenticatedCaller, bearer_token};
@@ -191,7 +191,10 @@ impl SessionPages {
                     return Ok(page::asleep(&session));
                 }
                 wake(&self.app, &caller, &session).await?;
-                return Ok(page::starting(&session));
+                if is_guest(&self.app, &caller, &session) {
+                    return Ok(page::starting(&session, ""));
+                }
+                return Ok(page::starting(&session, &session.message()));
             }
             session = wait_until_running(
                 &self.app,

@@ -16,7 +16,7 @@ use crate::api::error::{ApiError, Result, find, not_serving};
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::ids;
-use crate::relay::reasons::{RECONNECT_TIMEOUT, agent_offline, describe, is_open};
+use crate::relay::reasons::{RECONNECT_TIMEOUT, agent_offline, describe, describe_for_guest, is_open};
 
 /// Maximum time that a client waits for its session. After that it can repeat the request.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -61,10 +61,10 @@ pub(crate) async fn wake(app: &AppState, caller: &AuthenticatedCaller, session: 
     }
     let failed_at = failed_wake(&app.node().view().state, session);
     if failed_at.is_some_and(|at| app.node().cluster_now() < at + WAKE_RETRY_DELAY_MS) {
-        return Err(not_running(session));
+        return Err(not_running(app, caller, session));
     }
     // Guests of a shared session may wake it only by a visit.
-    let is_guest = !caller.may(&app.node().view().state, Permission::WakeSession(session));
+    let is_guest = is_guest(app, caller, session);
     let operation = Operation::WakeSession(SessionOperation {
         name: session.name.clone(),
         command: ids::command_id(),
@@ -98,6 +98,10 @@ pub(crate) async fn wake(app: &AppState, caller: &AuthenticatedCaller, session: 
             error if is_guest && error.code() == Code::QuotaExceeded => Err(ApiError::new(
                 Code::QuotaExceeded,
                 "the session cannot wake, because its owner's quota is used up",
+            )),
+            error if is_guest => Err(ApiError::new(
+                error.code(),
+                "the session cannot wake; ask its owner",
             )),
             error => Err(error),
         },
@@ -139,11 +143,14 @@ pub(super) async fn wait_until_running(
         match session.state.kind() {
             _ if is_open(&session, port) => return Ok(session),
             SessionState::Hibernating | SessionState::Hibernated if if_hibernated == IfHibernated::Refuse => {
-                let detail = format!("{}; load the page again to wake it", describe(&session));
+                let detail = format!(
+                    "{}; load the page again to wake it",
+                    describe_for(app, caller, &session)
+                );
                 return Err(ApiError::new(Code::WrongState, detail));
             }
-            _ if session.state.is_final() => return Err(ended(app, &session)),
-            _ if Instant::now() >= deadline => return Err(not_running(&session)),
+            _ if session.state.is_final() => return Err(ended(app, caller, &session)),
+            _ if Instant::now() >= deadline => return Err(not_running(app, caller, &session)),
             _ => {}
         }
         let now = app.node().cluster_now();
@@ -161,7 +168,10 @@ pub(super) async fn wait_until_running(
 }
 
 /// Returns the error for a session that has ended.
-pub(crate) fn ended(app: &AppState, session: &Session) -> ApiError {
+pub(crate) fn ended(app: &AppState, caller: &AuthenticatedCaller, session: &Session) -> ApiError {
+    if is_guest(app, caller, session) {
+        return ApiError::new(Code::WrongState, describe_for_guest(session));
+    }
     let state = describe(session);
     let name = &session.name;
     let expires_at = session
@@ -182,11 +192,25 @@ pub(crate) fn ended(app: &AppState, session: &Session) -> ApiError {
 }
 
 /// Returns the error for a session that does not run yet.
-fn not_running(session: &Session) -> ApiError {
+fn not_running(app: &AppState, caller: &AuthenticatedCaller, session: &Session) -> ApiError {
     let code = if session.state.has_program() {
         Code::PortUnreachable
     } else {
         Code::AgentUnreachable
     };
-    ApiError::new(code, describe(session)).retry_after(RETRY_AFTER)
+    ApiError::new(code, describe_for(app, caller, session)).retry_after(RETRY_AFTER)
+}
+
+/// Returns the state of a session, with its reason unless the caller is a guest.
+pub(super) fn describe_for(app: &AppState, caller: &AuthenticatedCaller, session: &Session) -> String {
+    if is_guest(app, caller, session) {
+        describe_for_guest(session)
+    } else {
+        describe(session)
+    }
+}
+
+/// Returns true if a caller who has access to a session has it only because the session is shared.
+pub(super) fn is_guest(app: &AppState, caller: &AuthenticatedCaller, session: &Session) -> bool {
+    !caller.may(&app.node().view().state, Permission::ReadSession(session))
 }

@@ -17,13 +17,13 @@ const START_RELOAD: u64 = 1;
 const ERROR_RELOAD: u64 = 5;
 
 /// Returns a page that shows the state of the session and loads itself again until the session runs.
-pub(super) fn starting(session: &Session) -> Response {
+pub(super) fn starting(session: &Session, reason: &str) -> Response {
     let text = format!("The session is {}.", session.state.as_str());
     page(
         StatusCode::SERVICE_UNAVAILABLE,
         &session.name,
         &text,
-        &escape(&session.message()),
+        &escape(reason),
         Some(START_RELOAD),
     )
 }

@@ -25,8 +25,8 @@ use crate::api::error::{Result, not_serving};
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::clients::Activity;
-use crate::relay::reasons::{RECONNECT_TIMEOUT, agent_offline, describe, is_asleep, is_open};
-use crate::streams::wake::{ended, wake};
+use crate::relay::reasons::{RECONNECT_TIMEOUT, agent_offline, is_asleep, is_open};
+use crate::streams::wake::{describe_for, ended, wake};
 
 /// Path of [`status`]. Requests to it never reach the session.
 pub(super) const STATUS_PATH: &str = "/.regent/status";
@@ -149,7 +149,7 @@ pub(super) async fn status(
         return Err(not_serving("this node is cut off from its cluster"));
     }
     if session.state.is_final() {
-        return Err(ended(app, session));
+        return Err(ended(app, caller, session));
     }
     if method == Method::POST {
         wake(app, caller, session).await?;
@@ -177,7 +177,7 @@ pub(super) async fn status(
         }
     } else {
         Status::Waiting {
-            detail: describe(session),
+            detail: describe_for(app, caller, session),
         }
     };
     Ok(([(header::CACHE_CONTROL, "no-store")], Json(status)).into_response())
