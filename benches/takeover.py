@@ -156,7 +156,13 @@ def measure():
     variables = {"KUBERNETES_SERVICE_HOST": server.hostname, "KUBERNETES_SERVICE_PORT": str(PROXY_PORT)}
     agent = {
         "replicas": 3,
-        "extraArgs": ["--kubernetes-home-size=1Gi", "--cpu=64", "--memory=256Gi", f"--max-sessions={SESSIONS}"],
+        "extraArgs": [
+            "--kubernetes-allow=field=spec.*",
+            "--kubernetes-home-size=1Gi",
+            "--cpu=64",
+            "--memory=256Gi",
+            f"--max-sessions={SESSIONS}",
+        ],
         "env": [{"name": name, "value": value} for name, value in variables.items()],
     }
     run(

@@ -78,6 +78,8 @@ impl Target for Namespace {
             &self.name,
             "--kubernetes-home-size",
             "1Gi",
+            "--kubernetes-allow",
+            "field=spec.nodeSelector",
             "--kubernetes-pod-template",
             "spec: {securityContext: {runAsUser: 1000}}",
         ]

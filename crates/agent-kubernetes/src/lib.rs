@@ -47,6 +47,7 @@
 
 #![cfg(feature = "enabled")]
 
+mod allowed_fields;
 mod api;
 mod backend;
 mod exec;

@@ -34,7 +34,9 @@ pub struct Permission {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
+    Field,
     Secret,
+    ConfigMap,
     Claim,
     ServiceAccount,
     HostPath,
@@ -50,7 +52,9 @@ impl FromStr for Permission {
         let (kind, name) = text.split_once('=').unwrap_or((text, ""));
         let has_name = !name.is_empty();
         let kind = match kind {
+            "field" if has_name => Kind::Field,
             "secret" if has_name => Kind::Secret,
+            "config-map" if has_name => Kind::ConfigMap,
             "claim" if has_name => Kind::Claim,
             "service-account" if has_name => Kind::ServiceAccount,
             "host-path" if has_name => Kind::HostPath,
@@ -59,8 +63,8 @@ impl FromStr for Permission {
             "privileged" if !has_name => Kind::Privileged,
             _ => {
                 return Err(format!(
-                    "unknown permission {text:?}; use secret=NAME, claim=NAME, service-account=NAME, host-path=PATH, volume=TYPE, \
-                     host-namespaces or privileged"
+                    "unknown permission {text:?}; use field=PATH, secret=NAME, config-map=NAME, claim=NAME, service-account=NAME, \
+                     host-path=PATH, volume=TYPE, host-namespaces or privileged"
                 ));
             }
         };
@@ -75,7 +79,9 @@ impl fmt::Display for Permission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = &self.name;
         match self.kind {
+            Kind::Field => write!(f, "field={name}"),
             Kind::Secret => write!(f, "secret={name}"),
+            Kind::ConfigMap => write!(f, "config-map={name}"),
             Kind::Claim => write!(f, "claim={name}"),
             Kind::ServiceAccount => write!(f, "service-account={name}"),
             Kind::HostPath => write!(f, "host-path={name}"),
@@ -105,9 +111,13 @@ pub(crate) fn require(permissions: &[Permission], kind: Kind, name: &str) -> Res
     let is_of_session = match kind {
         Kind::Secret => is_secret_of_session(name),
         Kind::Claim => is_claim_of_session(name),
-        Kind::ServiceAccount | Kind::HostPath | Kind::Volume | Kind::HostNamespaces | Kind::Privileged => {
-            false
-        }
+        Kind::Field
+        | Kind::ConfigMap
+        | Kind::ServiceAccount
+        | Kind::HostPath
+        | Kind::Volume
+        | Kind::HostNamespaces
+        | Kind::Privileged => false,
     };
     if is_of_session {
         return Err(format!(
@@ -148,7 +158,8 @@ pub(crate) fn bypasses_network_policies(pod: &Value) -> bool {
         || fields(&pod["metadata"]["annotations"]).any(|(key, _)| NETWORK_ANNOTATIONS.contains(&key))
 }
 
-/// Finds Secrets and claims by the names of their fields, at any depth. That includes the credentials of all types of volumes.
+/// Finds Secrets, `ConfigMap`s and claims by the names of their fields, at any depth. That includes the credentials of all types of
+/// volumes.
 fn check_references(permissions: &[Permission], value: &Value) -> Result<(), String> {
     let require_named = |kind, name: &Value| {
         name.as_str()
@@ -158,6 +169,9 @@ fn check_references(permissions: &[Permission], value: &Value) -> Result<(), Str
         match key {
             "claimName" => require_named(Kind::Claim, field)?,
             "dataSource" | "dataSourceRef" => require_named(Kind::Claim, &field["name"])?,
+            "configMap" | "configMapRef" | "configMapKeyRef" => {
+                require_named(Kind::ConfigMap, &field["name"])?;
+            }
             "secretName" => require_named(Kind::Secret, field)?,
             _ if key.to_ascii_lowercase().contains("secret") => {
                 for reference in items(field).chain([field]) {
@@ -221,6 +235,10 @@ mod tests {
         secret=NAME imagePullSecrets: [{name: NAME}]
         secret=NAME containers: [{name: session, envFrom: [{secretRef: {name: NAME}}]}]
         secret=NAME initContainers: [{name: i, env: [{name: A, valueFrom: {secretKeyRef: {name: NAME}}}]}]
+        config-map=NAME volumes: [{name: v, configMap: {name: NAME}}]
+        config-map=NAME volumes: [{name: v, projected: {sources: [{configMap: {name: NAME}}]}}]
+        config-map=NAME containers: [{name: session, envFrom: [{configMapRef: {name: NAME}}]}]
+        config-map=NAME containers: [{name: session, env: [{name: A, valueFrom: {configMapKeyRef: {name: NAME}}}]}]
         claim=NAME volumes: [{name: v, persistentVolumeClaim: {claimName: NAME}}]
         claim=NAME volumes: [{name: v, ephemeral: {volumeClaimTemplate: {spec: {dataSource: {name: NAME}}}}}]
         service-account=a serviceAccountName: a

@@ -1,7 +1,8 @@
 //! Applies the `podTemplate` of the agent and then that of the template to the pod of a session.
 //!
 //! Invariant: a patch changes nothing that Regent relies on, and the resulting pod has only what the agent's settings permit. The
-//! first is checked here, the second in `permissions` and `security`. Malformed values are left for the API server to reject.
+//! first is checked here, the second in `allowed_fields`, `permissions` and `security`. Malformed values are left for the API server
+//! to reject.
 
 use std::collections::BTreeSet;
 use std::path::{Component, Path};
@@ -13,7 +14,7 @@ use serde_json::{Map, Value, json};
 use crate::merge::{self, containers_mut, fields, items};
 use crate::names::{CONTAINER, HOME_VOLUME, label};
 use crate::options::KubernetesOptions;
-use crate::{permissions, security};
+use crate::{allowed_fields, permissions, security};
 
 /// Fields of the pod that come from other keys of a template, with those keys.
 const POD_FIELDS: [(&str, &str); 2] = [
@@ -59,6 +60,7 @@ pub(crate) fn apply(options: &KubernetesOptions, spec: &StartSpec, base: &Value)
         *container = confined;
     }
 
+    allowed_fields::check(&options.permissions, &spec.container.pod_template)?;
     permissions::check(&options.permissions, &pod)?;
     security::check(options, &pod)?;
     if permissions::bypasses_network_policies(&pod) && spec.network != Network::Outbound {
@@ -212,6 +214,7 @@ mod tests {
     fn agent_with(patch: &str) -> KubernetesOptions {
         KubernetesOptions {
             pod_template: serde_saphyr::from_str(patch).unwrap(),
+            permissions: vec!["field=spec.nodeSelector".parse().unwrap()],
             ..options()
         }
     }

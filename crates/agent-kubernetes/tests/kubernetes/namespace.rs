@@ -103,6 +103,9 @@ impl TestNamespace {
             namespace: Some(self.name.clone()),
             home_size: "100Mi".to_owned(),
             pod_template: yaml("spec: {securityContext: {runAsUser: 1000}}"),
+            permissions: ["field=spec.node*", "field=spec.tolerations", "config-map=absent"]
+                .map(|text| text.parse().unwrap())
+                .into(),
             // Most tests call an action only once.
             wait: regent_runtime::WaitTimes::always(EVENT_TIMEOUT),
             ..KubernetesOptions::new(agent_id(), self.kubeconfig.path().with_extension("data"))

@@ -42,8 +42,14 @@ metadata: {name: dataset}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
 END",
     );
-    let permissions =
-        ["claim=dataset", "secret=team-*", "service-account=analyst"].map(|text| text.parse().unwrap());
+    let permissions = [
+        "claim=dataset",
+        "secret=team-*",
+        "service-account=analyst",
+        "field=metadata.labels.team",
+        "field=spec.containers.resources",
+    ]
+    .map(|text| text.parse().unwrap());
     let runtime = namespace
         .open_with(KubernetesOptions {
             permissions: permissions.into(),
@@ -94,7 +100,7 @@ END",
 #[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn wrong_patch_fails_with_the_reason_of_kubernetes() {
     let namespace = TestNamespace::new("wrong").await;
-    let permissions = vec!["host-namespaces".parse().unwrap()];
+    let permissions = vec!["host-namespaces".parse().unwrap(), "field=*".parse().unwrap()];
     let runtime = namespace
         .open_with(KubernetesOptions {
             permissions,

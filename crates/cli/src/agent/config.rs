@@ -377,8 +377,8 @@ pub(crate) struct AgentConfig {
     pub(crate) kubernetes_pod_template: Option<String>,
     /// Permission for pod templates, such as `claim=datasets`; repeatable [default: none].
     ///
-    /// One of `secret=NAME`, `claim=NAME`, `service-account=NAME`, `host-path=PATH`, `volume=TYPE`, `host-namespaces` and
-    /// `privileged`. A final `*` matches any rest.
+    /// One of `field=PATH`, `secret=NAME`, `config-map=NAME`, `claim=NAME`, `service-account=NAME`, `host-path=PATH`, `volume=TYPE`,
+    /// `host-namespaces` and `privileged`. A final `*` matches any rest.
     #[arg(long, value_name = "PERMISSION", help_heading = "Kubernetes runtime")]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) kubernetes_allow: Vec<String>,
