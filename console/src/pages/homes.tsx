@@ -4,7 +4,7 @@ import { send } from '../api/client';
 import type { Home } from '../api/types';
 import { go, to } from '../router';
 import { homePath, useHomes } from '../state/homes';
-import { isOperator, user } from '../state/login';
+import { isAdmin, isOperator, user } from '../state/login';
 import { findTemplate } from '../template';
 import { bytes, plural } from '../text';
 import { ask, attempt, Field, FormDialog } from '../ui/dialog';
@@ -95,9 +95,11 @@ function HomeButtons({ home, recover, open }: { home: Home; recover: () => void;
         <button type="button" class="primary" onClick={recover} aria-label={`Undelete ${home.name}`}>
           Undelete
         </button>
-        <button type="button" onClick={() => remove(home)} aria-label={`Delete ${home.name}`}>
-          Delete
-        </button>
+        {(isAdmin.value || !home.savedAt) && (
+          <button type="button" onClick={() => remove(home)} aria-label={`Delete ${home.name}`}>
+            Delete
+          </button>
+        )}
       </>
     );
   }
@@ -135,7 +137,8 @@ function HomeButtons({ home, recover, open }: { home: Home; recover: () => void;
 
 async function remove(home: Home): Promise<void> {
   const name = `${home.name}${home.user ? ` of ${home.user}` : ''}`;
-  const now = home.state !== 'persistent';
+  const goesToTrash = home.state === 'persistent' || (home.state === 'expiring' && home.savedAt && !isAdmin.value);
+  const now = !goesToTrash;
   const text = now
     ? `All files and snapshots of home ${name} are lost for good.`
     : `Home ${name} stays in the trash for 7 days.`;

@@ -3,6 +3,7 @@ import { useEffect, useState } from 'preact/hooks';
 import { request, send } from '../api/client';
 import type { Home, Snapshot } from '../api/types';
 import { homePath } from '../state/homes';
+import { isAdmin } from '../state/login';
 import { bytes } from '../text';
 import { ask, Dialog, Field, Form, FormDialog } from '../ui/dialog';
 import { download } from '../ui/download';
@@ -55,8 +56,12 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
     Revert: revert,
     Copy: async (snapshot: string) => setCopying(snapshot),
     Export: fetchArchive,
-    Delete: remove,
   };
+  // Only an admin can delete an automatic save.
+  const actionsOf = (name: string) =>
+    isAdmin.value || home.snapshots?.some((snapshot) => snapshot.name === name)
+      ? { ...actions, Delete: remove }
+      : actions;
   // A message in the corner would be behind this dialog.
   const run = (action: Promise<void>) => {
     setError('');
@@ -119,7 +124,7 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
             {partial && <p class="error">It lacks files that could not be saved.</p>}
             {atRisk && <p class="error">It may be damaged, or its store is offline.</p>}
             <div class="actions">
-              {Object.entries(actions).map(([label, action]) => (
+              {Object.entries(actionsOf(name)).map(([label, action]) => (
                 <button type="button" onClick={() => run(action(name))} aria-label={`${label} ${name}`}>
                   {label}
                 </button>

@@ -74,7 +74,7 @@ impl Client {
             .await
     }
 
-    /// Moves a persistent home to the trash for 7 days. Deletes any other one for good.
+    /// Moves a persistent or saved home to the trash for 7 days. Deletes any other one for good.
     ///
     /// # Errors
     /// `home_in_use` while a session uses it; otherwise as [`Client::home`].
@@ -83,7 +83,7 @@ impl Client {
             .await
     }
 
-    /// Deletes a home with its files and saves for good, also from the trash.
+    /// Deletes a home with its files and saves for good, also from the trash. Requires the role admin if it has a save.
     ///
     /// # Errors
     /// As [`Client::delete_home`].

@@ -185,7 +185,17 @@ impl State {
 /// Deletes a home on request. Repeating that sends the command again if it has failed.
 pub(crate) fn delete(txn: &mut Txn<'_>, path: &HomePath) -> Applied {
     let home = find_unused(txn, path, |home| Permission::DeleteHome(home))?;
+    if has_saves(txn.state(), &home) {
+        txn.authorize(Permission::EraseSaves)?;
+    }
     Ok(remove(txn, home).into())
+}
+
+fn has_saves(state: &State, home: &Home) -> bool {
+    let Some(saves) = state.saves(&home.id) else {
+        return false;
+    };
+    saves.restore_point().is_some() || saves.history.named().next().is_some()
 }
 
 /// Gives a home to a user as a persistent one. The operator confirms with this that the files fit the template as it is now.
@@ -218,6 +228,11 @@ pub(crate) fn assign(
              export and delete them first",
             home.name
         )));
+    }
+
+    // Another lock erases the automatic saves.
+    if has_new_lock && has_saves(state, &home) {
+        txn.authorize(Permission::EraseSaves)?;
     }
 
     let reason = format!("{} of {} to {user}", home.name, home.user);
@@ -566,7 +581,7 @@ fn require_not_trashed(home: &Home) -> Result<(), Rejection> {
         return Ok(());
     }
     Err(Rejection::WrongState(format!(
-        "home {} is in the trash; `regent home undelete` gets it back, and `regent home delete --now` deletes it for good",
+        "home {} is in the trash; `regent home undelete` gets it back, and an admin can erase it with `regent home delete --now`",
         home.name
     )))
 }

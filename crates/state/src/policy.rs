@@ -46,6 +46,8 @@ pub enum Permission<'a> {
     ListHomes(Option<&'a UserName>),
     ReadHome(&'a Home),
     DeleteHome(&'a Home),
+    /// Deleting a saved home or an automatic save before its retention is over. A stolen token must not destroy the way back.
+    EraseSaves,
     /// Saving, reverting and copying a home, and deleting its snapshots.
     ChangeSaves(&'a Home),
     /// Reading its saved files or their key. Like [`Permission::ExecInSession`].
@@ -398,6 +400,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
                 "read the files of a home whose template sets `allowExec: false`, is reserved for others or was deleted",
             )
         }
+        P::EraseSaves => admin(false, "erase a saved home or an automatic save before it expires"),
         P::AssignHome => operator(false, "assign homes"),
 
         P::ListAgents => operator(role == Role::Agent, "list agents"),

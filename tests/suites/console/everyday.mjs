@@ -239,10 +239,12 @@ await test('everyday', async (page) => {
   for (const name of ['trial', 'drafts']) {
     await button(`Delete ${name}`).click();
     await button('Delete home').click();
-    await button(new RegExp(`^Delete ${name}~`)).click();
-    await page.getByRole('dialog').getByText('lost for good').waitFor();
-    await button('Delete home').click();
+    await button(new RegExp(`^Undelete ${name}~`)).waitFor();
+    await button(new RegExp(`^Delete ${name}~`)).waitFor({ state: 'hidden' });
   }
+  // Only an admin can erase a saved home.
+  for (const { name } of (await must('GET', '/homes?user=alice')).homes)
+    await must('DELETE', `/homes/${name}?now=true`);
   await page.getByText('There are no homes yet.').waitFor();
 
   // A guest can only open the session.

@@ -35,7 +35,9 @@ class AsyncHomes:
                 return homes
 
     async def delete(self, name: str, *, user: str | None = None, now: bool = False) -> HomeRecord:
-        """Moves a persistent home to the trash for 7 days, or deletes it `now`. Raises `HomeInUse` while it is used.
+        """Moves a persistent or saved home to the trash for 7 days. Raises `HomeInUse` while it is used.
+
+        With `now`, it is erased. Only an admin can erase a home that has a save.
 
         A request that may have been applied is not repeated, because it could hit a new home with this name.
         """

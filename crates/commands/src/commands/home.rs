@@ -36,11 +36,11 @@ pub(crate) enum Command {
     /// Show where a home is, which session uses it, how long it is kept, and its snapshots.
     #[command(alias = "get")]
     Describe(HomeArgs),
-    /// Move a persistent home to the trash for 7 days. Other homes and single saves are deleted for good.
+    /// Move a persistent or saved home to the trash for 7 days. Other homes and single saves are deleted for good.
     Delete {
         #[command(flatten)]
         target: SaveArgs,
-        /// Delete the home with all its saves for good, also from the trash.
+        /// Delete the home with all its saves for good, also from the trash. A saved home needs an admin.
         #[arg(long)]
         now: bool,
     },

@@ -308,8 +308,8 @@ pub(super) async fn add_file(
         .writable_repository(&id, &file.repository)
         .ok_or_else(|| not_granted(&id))?;
     if state.exceeds_store_quota(granted) {
-        let detail = "the saves of its owner have reached their quota in the store; delete snapshots, or homes with --now, \
-                      or let an admin raise the disk quota";
+        let detail = "the saves of its owner have reached their quota in the store; delete snapshots, or let an admin \
+                      empty the trash or raise the disk quota";
         return Err(ApiError::new(Code::QuotaExceeded, detail));
     }
     if let Some(hash) = file.name.content_hash()

@@ -147,14 +147,14 @@ pub(super) async fn get(
 pub(super) struct Deletion {
     /// Owner of the home [default: the caller]. Not needed if the name contains `~`.
     user: Option<UserName>,
-    /// Deletes its files and saves for good, also if it is in the trash.
+    /// Deletes its files and saves for good, also if it is in the trash. Requires the role admin if it has a save.
     #[serde(default)]
     now: bool,
 }
 
 /// Delete a home
 ///
-/// A persistent home stays in the trash for 7 days, as `NAME~ID`. Any other one is `deleting` until its agent has confirmed the
+/// A persistent or saved home stays in the trash for 7 days, as `NAME~ID`. Any other one is `deleting` until its agent has confirmed the
 /// deletion. The name is free immediately. Answers 409 `home_in_use` while a session uses it.
 #[utoipa::path(delete, path = "/api/v1/homes/{name}", tag = "homes", operation_id = "deleteHome",
     params(("name" = HomeName, Path, description = "Name of the home"), Deletion,

@@ -101,6 +101,8 @@ pub(super) async fn copy_home(
 }
 
 /// Delete a snapshot
+///
+/// An automatic save requires the role admin.
 #[utoipa::path(delete, path = "/api/v1/homes/{name}/snapshots", tag = "homes", operation_id = "deleteSnapshot",
     params(("name" = HomeName, Path, description = "Name of the home"), Selection),
     responses((status = 200, description = "The home", body = api::Home), WriteProblems))]

@@ -1,4 +1,4 @@
-//! The trash, in which a deleted persistent home stays for seven days.
+//! The trash, in which a deleted home stays for seven days if it is persistent or saved.
 //!
 //! It keeps its id, its owner, its lock and its saves, and its name is free. Invariant: its folder is deleted only if its last save
 //! has all files and survives the loss of a machine.
@@ -10,7 +10,7 @@ use regent_types::HomeName;
 use super::record::{Files, Home, HomeState};
 use super::saves::requests::{check_disk, require_owner};
 use super::{
-    HomePath, check_persistent_limits, find_unused, remove, require_chosen, require_free_name,
+    HomePath, check_persistent_limits, find_unused, has_saves, remove, require_chosen, require_free_name,
     require_not_trashed,
 };
 use crate::limits::MAX_HOMES_EACH;
@@ -30,12 +30,15 @@ impl State {
     }
 }
 
-/// Moves a persistent home to the trash. Deletes a home for good if it has no files or is not persistent. Rejects a home that
-/// is in the trash already.
+/// Moves a persistent or saved home to the trash. Deletes any other home for good, including one without files or without an owner.
+/// Rejects a home that is in the trash already.
 pub(crate) fn delete(txn: &mut Txn<'_>, path: &HomePath) -> Result<Arc<Home>, Rejection> {
     let mut home = find_unused(txn, path, |home| Permission::DeleteHome(home))?;
     require_not_trashed(&home)?;
-    if home.state != HomeState::Persistent || home.files == Files::None {
+    let is_persistent = home.state == HomeState::Persistent && home.files != Files::None;
+    // Only an admin can delete a home without an owner.
+    let is_saved = home.user_id.is_some() && has_saves(txn.state(), &home);
+    if !is_persistent && !is_saved {
         return Ok(remove(txn, home));
     }
     let own = home
@@ -45,7 +48,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, path: &HomePath) -> Result<Arc<Home>, Re
     let trashed = own.filter(|other| other.is_trashed()).count();
     if txn.has_limits() && trashed >= MAX_HOMES_EACH {
         return Err(Rejection::QuotaExceeded(format!(
-            "the trash of {} has {MAX_HOMES_EACH} homes, which is the maximum; delete one for good with --now",
+            "the trash of {} has {MAX_HOMES_EACH} homes, which is the maximum; wait until one expires, or ask an admin to erase one",
             home.user
         )));
     }

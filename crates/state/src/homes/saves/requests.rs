@@ -117,8 +117,9 @@ pub(crate) fn delete_snapshot(
     home: &SavedHome,
     name: &SnapshotName,
 ) -> Result<(), Rejection> {
-    // The thinning of the history has no events, but a request needs one.
     if find(&home.saves, name)?.kind == SnapshotKind::Automatic {
+        txn.authorize(Permission::EraseSaves)?;
+        // The thinning of the history has no events, but a request needs one.
         let reason = format!("{} of {}: {name}", home.record.name, home.record.user);
         txn.emit(
             EventKind::HomeSnapshotDeleted,
@@ -285,7 +286,7 @@ pub(crate) fn check_disk(state: &State, owner: &User, bytes: u64) -> Result<(), 
         return Ok(());
     };
     Err(Rejection::QuotaExceeded(format!(
-        "the sessions and homes of {} would take {} of {} disk space; delete some first",
+        "the sessions and homes of {} would take {} of {} disk space; delete some first, or ask an admin to erase those in the trash",
         owner.name,
         Memory::rounded(total),
         Memory(max)

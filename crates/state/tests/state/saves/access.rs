@@ -1,6 +1,7 @@
 //! Agents and users reach only the homes that they may use.
 
-use super::moves::{run, start};
+use super::moves::{run, saves, start};
+use crate::harness::world::World;
 
 /// Regression: an agent claimed a temporary home by reporting its id under another name.
 #[test]
@@ -54,4 +55,52 @@ fn only_an_operator_frees_a_home_on_a_forbidden_agent() {
     let refusal = world.step(copy);
     assert!(refusal.contains("may no longer use agent a"), "{refusal}");
     run(&mut world, &format!("drain a; {copy}"));
+}
+
+/// Regression: a stolen token of a user destroyed a home with all its saves within seconds.
+#[test]
+fn only_an_admin_erases_a_saved_home_or_its_history() {
+    let mut world = start();
+    run(
+        &mut world,
+        "user alice; user olga role=operator; stop s command=c2; obey a; work a",
+    );
+    run(&mut world, "assign-home demo to=alice");
+    let id = saves(&world).id;
+    let automatic = saves(&world).history.automatic[0].name.clone();
+    let assert_refused = |world: &mut World, request: &str| {
+        for caller in ["alice", "olga"] {
+            let answer = world.step(&format!("as={caller} {request} user=alice"));
+            assert!(answer.contains("requires the role admin"), "{request}: {answer}");
+        }
+    };
+
+    assert_refused(&mut world, &format!("delete-snapshot demo {automatic}"));
+    assert_refused(&mut world, "delete-home demo");
+    run(&mut world, "as=alice trash-home demo user=alice");
+    assert_refused(&mut world, &format!("delete-home demo~{id}"));
+
+    run(&mut world, &format!("delete-home demo~{id}"));
+    assert!(world.state.saves(&id).is_none());
+}
+
+#[test]
+fn saved_home_that_a_session_left_behind_goes_to_the_trash() {
+    let mut world = start();
+    run(
+        &mut world,
+        "cordon b; cordon c; create t command=c2 template=demo replace; obey a; work a periodic",
+    );
+    let id = world
+        .state
+        .session(&"t".parse().unwrap())
+        .unwrap()
+        .home
+        .id()
+        .unwrap();
+    run(&mut world, "restart t command=c3 empty-home; obey a; obey a");
+
+    run(&mut world, &format!("trash-home t~{id}; advance 167h; prune"));
+    run(&mut world, &format!("undelete-home t~{id} name=back"));
+    assert!(world.state.saves(&id).unwrap().restore_point().is_some());
 }
