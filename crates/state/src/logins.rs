@@ -6,12 +6,16 @@
 use regent_types::TokenId;
 use serde::{Deserialize, Serialize};
 
+use crate::limits::DAY_MS;
 use crate::outcome::{Applied, Rejection};
 use crate::policy::Permission;
 use crate::providers::{self, VerifiedAccount};
 use crate::record::{ApiToken, Subject, User};
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
+
+/// Time for which a login with a password can be renewed, in milliseconds. No provider would ever end a stolen one.
+const MAX_LOCAL_RENEWAL_MS: u64 = 30 * DAY_MS;
 
 /// Arguments of [`Operation::RenewLogin`](crate::Operation::RenewLogin).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,8 +41,11 @@ pub(crate) fn renew(txn: &mut Txn<'_>, op: &RenewLogin) -> Applied {
             return Err(Rejection::Unauthenticated);
         }
         providers::store_user(txn, user, &token.id);
-    } else if txn.state().require::<User>(name)?.account.is_some() {
-        return Err(Rejection::Unauthenticated);
+    } else {
+        let is_local = txn.state().require::<User>(name)?.account.is_none();
+        if !is_local || txn.now() >= token.created_at.plus(MAX_LOCAL_RENEWAL_MS) {
+            return Err(Rejection::Unauthenticated);
+        }
     }
     token.renewed_at = Some(txn.now());
     token.expires_at = Some(txn.now().plus(op.ttl_ms));

@@ -80,3 +80,10 @@ fn ended_login_is_never_renewed() {
         after(&format!("advance 2h\n{end}\nrenew-sign-in corp sso -> expired"));
     }
 }
+
+/// Regression: a stolen login of a local user could be renewed without end.
+#[test]
+fn login_with_a_password_is_renewed_for_thirty_days() {
+    let five_days = "advance 120h\nrenew-sign-in corp sso\nrenew-login local";
+    after(&format!("{} -> expired", [five_days; 6].join("\n")));
+}
