@@ -260,9 +260,13 @@ pub struct ApiToken {
     /// Scope of a join token, such as `node` or `agent:ID`; absent for other tokens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join: Option<String>,
-    /// Role that the token grants.
-    #[serde(deserialize_with = "lenient::or_unknown")]
-    pub role: Role,
+    /// Role that the token grants; absent for a join token, whose rights follow from `join`.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "lenient::or_unknown"
+    )]
+    pub role: Option<Role>,
     /// Description given at creation.
     pub description: String,
     /// Time of creation.

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use regent_client::Client;
-use regent_types::auth::{ApiToken, CreateToken};
+use regent_types::auth::{ApiToken, CreateToken, Role};
 use regent_types::duration::HumanDuration;
 use regent_types::{TokenId, UserName};
 
@@ -59,7 +59,7 @@ fn row(t: &ApiToken) -> Vec<String> {
     vec![
         t.id.to_string(),
         or_dash(subject.as_ref()),
-        t.role.as_str().to_owned(),
+        t.role.map_or("-", Role::as_str).to_owned(),
         output::age(t.created_at),
         or_dash(t.expires_at.as_ref()),
         t.description.clone(),

@@ -177,13 +177,14 @@ pub(super) fn view(record: &record::ApiToken, state: &State) -> api::ApiToken {
         Subject::User(name) => (
             Some(name.clone()),
             None,
-            state
-                .user(name)
-                .map_or(api::Role::User, |user| users::role(user.role)),
+            Some(
+                state
+                    .user(name)
+                    .map_or(api::Role::User, |user| users::role(user.role)),
+            ),
         ),
-        Subject::Agent(id) => (None, Some(id.clone()), api::Role::Agent),
-        // A join token permits less than any role.
-        Subject::Join(_) => (None, None, api::Role::Agent),
+        Subject::Agent(id) => (None, Some(id.clone()), Some(api::Role::Agent)),
+        Subject::Join(_) => (None, None, None),
     };
     api::ApiToken {
         id: record.id.clone(),
