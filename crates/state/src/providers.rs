@@ -218,8 +218,9 @@ impl VerifiedAccount {
             }
             // A new user would look as if all files were lost.
             return Err(Rejection::WrongState(format!(
-                "a user of this name belongs to an earlier account; an admin can link it to the subject {:?} with `regent provider link`",
-                own.subject
+                "user {} has claimed this name with an earlier account. If that is you, an admin can link it to the subject {:?} with \
+                 `regent provider link`. Otherwise the admin must first link it to its real owner",
+                user.name, own.subject
             )));
         }
         // The last tenth of the table stays free for local users.
