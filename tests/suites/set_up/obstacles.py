@@ -14,6 +14,14 @@ STEPS = [
     ("/^unlink", "-P /etc/regent/plan.json", 1),  # Finishes.
 ]
 MAX_CALLS = 30
+# Replaces the folder for former files by a link, as soon as it appears.
+SWAP = """cd /var/lib/regent-agent
+touch script-1.sh script-2.sh script-3.sh
+for _ in $(seq 6000); do
+  for name in former-*; do mv "$name" moved 2> /dev/null && ln -s /srv/victim "$name" && exit; done
+  sleep 0.02
+done
+"""
 
 
 def failed_checks(network):
@@ -70,6 +78,24 @@ def killed_join(network):
         return was_killed
 
     at_each_step(network, check)
+
+
+def hostile_agent(network):
+    """Regression: `leave` moved the files of a compromised agent into any folder, and left a second replica enabled."""
+    machine = network.boot()
+    machine.run("regent init; systemctl enable --now regent-agent@two; mkdir /srv/victim")
+    machine.write("/srv/swap.sh", SWAP)
+    machine.run("chmod a+rX /srv /srv/swap.sh; systemd-run --uid regent-agent sh /srv/swap.sh")
+    eventually(machine.run, "test -e /var/lib/regent-agent/script-3.sh")
+
+    machine.run("regent leave --force")
+    # The delays let the attacker win each race.
+    machine.run("strace -o trace -e inject=/^rename:delay_enter=200ms regent init --set-aside")
+    assert machine.run("ls /srv/victim") == ""
+    eventually(machine.run, "test -e /var/lib/regent-agent/moved/script-3.sh")
+    assert machine.run("systemctl is-enabled regent-agent@two || true") == "disabled"
+
+    machine.fails("regent leave --force --dir /var/lib/regent-agent", "run this command as that user")
 
 
 def at_each_step(network, check):

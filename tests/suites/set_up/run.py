@@ -15,6 +15,7 @@ cases.main(
     obstacles.failed_checks,
     obstacles.killed_init,
     obstacles.killed_join,
+    obstacles.hostile_agent,
     membership.first_session,
     membership.join_and_leave,
     membership.destroyed_machine,

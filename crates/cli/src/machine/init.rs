@@ -203,8 +203,13 @@ async fn restore(
     addresses: &NodeAddresses,
     origin: &Origin,
 ) -> anyhow::Result<()> {
+    layout.node_data.take_from_service()?;
+    anyhow::ensure!(
+        layout.node_data.content()?.is_empty(),
+        "another process writes to {}; stop it, and repeat this command",
+        layout.node_data.path.display()
+    );
     // A restore needs an empty folder that it can rename. The data directory may be a mount point, or have former files.
-    layout.node_data.create()?;
     let member = FirstMember {
         node: FIRST_NODE,
         data: layout.node_data.file("restored"),

@@ -1,8 +1,11 @@
 //! The folders of a machine: those of the package, or all below `--dir`.
+//!
+//! Invariant: root writes through no path that a service can change. It writes only directly in the folder of a service, unless it
+//! has [taken that folder](Folder::take_from_service).
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{fchown, lchown};
+use std::os::unix::fs::{PermissionsExt as _, chown, fchown, lchown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -54,6 +57,24 @@ impl Layout {
             UsageError("--dir must be valid UTF-8".to_owned())
         );
         let folder = |path: PathBuf| Folder { path, owner: None };
+        for path in [
+            dir.clone(),
+            dir.join("node"),
+            dir.join("homes"),
+            dir.join("agent"),
+        ] {
+            if let Some(owner) = fs::metadata(&path)
+                .ok()
+                .as_ref()
+                .and_then(regent_tls::foreign_owner)
+            {
+                let path = path.display();
+                return Err(UsageError(format!(
+                    "{path} belongs to user {owner}: run this command as that user"
+                ))
+                .into());
+            }
+        }
         Ok(Self {
             _lock: folder(dir.clone()).lock()?,
             node_settings: folder(dir.clone()),
@@ -147,10 +168,11 @@ impl Folder {
 
     /// Moves the content into a new folder inside of this one, which may be a mount point.
     pub(super) fn set_aside(&self) -> anyhow::Result<()> {
-        let names = self.content()?;
-        if names.is_empty() {
+        if self.content()?.is_empty() {
             return Ok(());
         }
+        self.take_from_service()?;
+        let names = self.content()?;
         let former = self.file(&format!("{FORMER}{}", regent_server::recovery::wall_ms()));
         let move_all = || {
             fs::create_dir(&former)?;
@@ -161,17 +183,29 @@ impl Folder {
         };
         move_all().with_context(|| format!("cannot move files to {}", former.display()))?;
         output::note(&format!("kept the former files in {}", former.display()));
+        self.create()
+    }
+
+    /// Makes root the only user who can enter or change this folder, until [`Folder::create`] gives it back. After an interruption,
+    /// systemd gives it back when it starts the service.
+    pub(super) fn take_from_service(&self) -> anyhow::Result<()> {
+        secrets::create_folder(&self.path)?;
+        if self.owner.is_some() {
+            // In this order, because the former owner could change the mode again.
+            chown(&self.path, Some(0), Some(0))?;
+            fs::set_permissions(&self.path, fs::Permissions::from_mode(0o700))?;
+        }
         Ok(())
     }
 
-    /// Moves the content of a folder that this command has created into this one.
+    /// Moves the content of a folder that this command has created into this one, and gives it to the service.
     pub(super) fn take_content(&self, source: &Path) -> anyhow::Result<()> {
-        self.create()?;
         for name in entries(source)? {
             self.give_to_owner(&source.join(&name))?;
             fs::rename(source.join(&name), self.path.join(name))?;
         }
         fs::remove_dir(source)?;
+        self.create()?;
         Ok(files::sync_folder(&self.path)?)
     }
 
@@ -188,10 +222,11 @@ impl Folder {
         lchown(path, Some(owner.user), Some(owner.group))
     }
 
+    /// Creates this folder if it is missing, and gives it to its service.
     pub(super) fn create(&self) -> anyhow::Result<()> {
         secrets::create_folder(&self.path)?;
         if let Some(owner) = self.owner {
-            std::os::unix::fs::chown(&self.path, Some(owner.user), Some(owner.group))?;
+            chown(&self.path, Some(owner.user), Some(owner.group))?;
         }
         Ok(())
     }

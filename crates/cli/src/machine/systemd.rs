@@ -1,5 +1,7 @@
 //! Starts and stops the shipped units. With `--dir`, tells the operator how to do that instead.
 
+use std::collections::BTreeSet;
+use std::num::NonZeroU32;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -14,6 +16,8 @@ use crate::{cluster_client, output};
 pub(super) const NODE: &str = "regent.service";
 pub(super) const AGENT: &str = "regent-agent@one.service";
 const ALL_AGENTS: &str = "regent-agent@*.service";
+/// Stands for all replicas in `systemctl disable`, which takes no pattern.
+const AGENT_TEMPLATE: &str = "regent-agent@.service";
 /// Lets the agent use the socket of Docker.
 const DOCKER_DROP_IN: &str = "/etc/systemd/system/regent-agent@.service.d/regent-docker.conf";
 
@@ -114,19 +118,19 @@ fn print_commands(layout: &Layout) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Stops the sessions and both services, also for the next boot.
+/// Stops the sessions, the node and all replicas of the agent, also for the next boot.
 pub(super) async fn stop(layout: &Layout) -> anyhow::Result<()> {
     if layout.dir.is_some() {
         return Ok(());
     }
     output::note("stopping the sessions and the services");
-    control(&["disable", AGENT, NODE])?;
+    control(&["disable", AGENT_TEMPLATE, NODE])?;
     if !stop_sessions().await? && Path::new(DOCKER_DROP_IN).exists() {
         output::note("warning: containers of sessions may still run; stop those that `docker ps` lists");
     }
     control(&["stop", "--no-block", ALL_AGENTS])?;
     // Ends an agent that waits for a lost cluster, and the sandboxes of one that did not run. Fails if there are no processes.
-    let _ = control(&["kill", "--signal", "KILL", AGENT]);
+    let _ = control(&["kill", "--signal", "KILL", ALL_AGENTS]);
     control(&["stop", ALL_AGENTS, NODE])?;
     let _ = control(&["reset-failed", ALL_AGENTS, NODE]);
     // Access to Docker equals root, and the next agent may not need it.
@@ -138,17 +142,27 @@ pub(super) async fn stop(layout: &Layout) -> anyhow::Result<()> {
 
 /// Lets the agent stop its sessions and save their homes, as before a reboot. Returns false if it has not finished that.
 async fn stop_sessions() -> anyhow::Result<bool> {
-    let main_process = || control(&["show", "--property", "MainPID", "--value", AGENT]);
-    let agent = main_process()?;
-    if control(&["kill", "--kill-who", "main", "--signal", "USR1", AGENT]).is_err() {
+    let replicas = main_processes()?;
+    if replicas.is_empty() {
         return Ok(false);
     }
+    // Fails if one of the units has no process, but still signals the others.
+    let _ = control(&["kill", "--kill-who", "main", "--signal", "USR1", ALL_AGENTS]);
     let deadline = Instant::now() + SESSIONS_TIMEOUT;
     while Instant::now() < deadline {
-        if main_process()? != agent {
+        if main_processes()?.is_disjoint(&replicas) {
             return Ok(true);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(false)
+}
+
+/// Returns the process ids of the replicas that run.
+fn main_processes() -> anyhow::Result<BTreeSet<NonZeroU32>> {
+    let output = control(&["show", "--property", "MainPID", "--value", ALL_AGENTS])?;
+    Ok(String::from_utf8_lossy(&output)
+        .lines()
+        .flat_map(str::parse)
+        .collect())
 }
