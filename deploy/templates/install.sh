@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs the programs of shipped templates on Debian or Ubuntu, for sandboxes or in an image. It can run again at any time.
-# `regent template install` embeds this file, so it must not need another one.
+# Each download that apt does not verify must have a hash from locks/. `regent template install` embeds this file and those.
 #
 #   sudo deploy/templates/install.sh NAME...
 set -eu
@@ -19,6 +19,8 @@ XFCE='elementary-xfce-icon-theme greybird-gtk-theme librsvg2-common mousepad thu
 main() {
   [ $# != 0 ] || fail "name at least one template: $NAMES"
   command -v apt-get > /dev/null || fail "this needs Debian or Ubuntu; on other systems, use containers"
+  locks=$(realpath "$(dirname "$0")/locks")
+  platform=linux-$(uname -m | sed 's/^x86_//')
   packages=
   for name; do packages="$packages $(packages_of "$name")"; done
   [ "$(id -u)" = 0 ] || fail "this needs root; run it with sudo"
@@ -31,11 +33,21 @@ main() {
   install_packages
   for name; do
     case $name in
-      browser | desktop) install_from_pypi /opt/selkies selkies==2.1.0 selkies ;;
-      code-server) install_code_server 4.114.0 ;;
-      # With this flag, `%pip install` puts further packages into the user's home.
-      jupyterlab) install_from_pypi /opt/jupyter jupyterlab==4.7.0 jupyter-lab --system-site-packages ;;
-      notebook) install_from_pypi /opt/jupyter notebook==7.7.0 jupyter-notebook --system-site-packages ;;
+      # Agents look for the links, so each comes last.
+      browser | desktop)
+        install_from_pypi /opt/selkies selkies
+        ln -sf /opt/selkies/bin/selkies /usr/local/bin/
+        ;;
+      code-server) install_code_server ;;
+      jupyterlab)
+        install_jupyterlab
+        ln -sf /opt/jupyter/bin/jupyter-lab /usr/local/bin/
+        ;;
+      notebook)
+        install_jupyterlab
+        install_from_pypi /opt/jupyter notebook
+        ln -sf /opt/jupyter/bin/jupyter-notebook /usr/local/bin/
+        ;;
     esac
     echo "installed $name"
   done
@@ -47,6 +59,9 @@ fail() {
 }
 
 packages_of() {
+  if [ "$1" = code-server ] && ! grep -q "^$platform " "$locks/code-server.txt"; then
+    fail "cannot install code-server: its lock file has no packages for $platform; name only the other templates"
+  fi
   chromium=chromium
   if grep -Eq '^ID(_LIKE)?=.*ubuntu' /etc/os-release; then
     chromium=
@@ -94,25 +109,36 @@ finish() {
   rm -rf "$work"
 }
 
-# install_from_pypi FOLDER PACKAGE PROGRAM [FLAG OF VENV]
-# Agents look for the link, so it comes last.
+# install_from_pypi FOLDER LOCK [FLAG OF VENV]
+# Takes only wheels, because a build would download further packages and run them as root.
 install_from_pypi() {
-  [ -x "$1/bin/pip" ] || python3 -m venv ${4:+"$4"} "$1"
-  "$1/bin/pip" install -q --disable-pip-version-check --no-cache-dir "$2"
-  ln -sf "$1/bin/$3" /usr/local/bin/
+  [ -x "$1/bin/pip" ] || python3 -m venv ${3:+"$3"} "$1"
+  "$1/bin/pip" install -q --disable-pip-version-check --no-cache-dir --only-binary :all: --no-deps --require-hashes \
+    --requirement "$locks/$2.txt"
 }
+
+# With this flag, `%pip install` puts further packages into the user's home.
+install_jupyterlab() { install_from_pypi /opt/jupyter jupyterlab --system-site-packages; }
 
 # Debian has neither code-server nor a client for conda-forge. Rattler is the conda project's client for Python.
 install_code_server() {
-  if [ ! -e "/opt/code-server/complete-$1" ]; then
-    python3 -m venv "$work/client"
-    "$work/client/bin/pip" install -q --disable-pip-version-check --no-cache-dir py-rattler==0.30.0
-    RATTLER_CACHE_DIR=$work/cache XDG_CACHE_HOME=$work/cache "$work/client/bin/python" - << END
+  grep "^$platform " "$locks/code-server.txt" > lock
+  if ! cmp -s lock /opt/code-server/installed; then
+    install_from_pypi "$work/client" py-rattler
+    rm -f /opt/code-server/installed
+    RATTLER_CACHE_DIR=$work/cache XDG_CACHE_HOME=$work/cache "$work/client/bin/python" - << 'END'
 import asyncio, rattler
-packages = asyncio.run(rattler.solve(["conda-forge"], ["code-server==$1"], virtual_packages=rattler.VirtualPackage.detect()))
+channel = rattler.Channel("conda-forge").base_url
+packages = []
+for line in open("lock"):
+    _, sha256, path = line.split()
+    subdir, file = path.split("/")
+    name, version, build = file.removesuffix(".conda").rsplit("-", 2)
+    record = rattler.PackageRecord(name, version, rattler.BuildString(build), 0, subdir, sha256=bytes.fromhex(sha256))
+    packages.append(rattler.RepoDataRecord(record, file, channel + path, channel))
 asyncio.run(rattler.install(packages, "/opt/code-server", show_progress=False))
 END
-    touch "/opt/code-server/complete-$1"
+    cp lock /opt/code-server/installed
   fi
   # The package's own script needs its Node.js in PATH, and does not pass signals on.
   printf '%s\n' '#!/bin/sh' 'exec /opt/code-server/bin/node /opt/code-server/share/code-server/out/node/entry.js "$@"' > code-server

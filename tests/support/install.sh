@@ -117,7 +117,7 @@ install_tools() {
         openssh-server openssl procps python3-venv rsync slirp4netns sudo systemd util-linux
       from_npm oidc-provider@9.16 playwright-core@1.66
       from_pip pip
-      once "$tools/wheels" "$tools/venv/bin/pip" download -q --dest "$tools/wheels" cowsay==6.1 jupyterlab==4.7.0
+      manifest=deploy/templates/locks/jupyterlab.txt once "$tools/wheels" download_wheels cowsay==6.1
       ;;
     vm)
       from_apt binutils busybox-static e2fsprogs iproute2 jq mmdebstrap openssh-client procps qemu-system-x86 systemd \
@@ -203,6 +203,12 @@ create_venv() {
   # Debian's interpreter, because sessions cannot read one in the home directory of root.
   /usr/bin/python3 -m venv "$tools/venv"
   "$tools/venv/bin/pip" install -q "$@"
+}
+
+# Downloads the packages of the lock file $manifest, and further ones.
+download_wheels() {
+  "$tools/venv/bin/pip" download -q --dest "$tools/wheels" --no-deps --requirement "$manifest"
+  "$tools/venv/bin/pip" download -q --dest "$tools/wheels" "$@"
 }
 
 create_python2() {

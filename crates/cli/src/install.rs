@@ -1,9 +1,26 @@
 //! `regent template install`: runs the script that installs the programs of shipped templates.
 
-use std::os::unix::process::CommandExt as _;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-const SCRIPT: &str = include_str!("../../../deploy/templates/install.sh");
+use anyhow::Context as _;
+
+macro_rules! embed {
+    ($($path:literal),*) => {
+        &[$(($path, include_str!(concat!("../../../deploy/templates/", $path)))),*]
+    };
+}
+
+/// Paths and contents of the script and its lock files.
+const FILES: &[(&str, &str)] = embed!(
+    "install.sh",
+    "locks/code-server.txt",
+    "locks/jupyterlab.txt",
+    "locks/notebook.txt",
+    "locks/py-rattler.txt",
+    "locks/selkies.txt"
+);
 
 /// Flags of `regent template install`.
 #[derive(Debug, clap::Args)]
@@ -14,9 +31,26 @@ pub(crate) struct InstallArgs {
     names: Vec<String>,
 }
 
-/// Replaces this process by the script, which so gets its signals and sets its exit code. Returns only on failure.
-pub(crate) fn run(args: &InstallArgs) -> anyhow::Error {
+/// Runs the script in a private temporary folder.
+pub(crate) fn run(args: &InstallArgs) -> anyhow::Result<()> {
+    let folder = unpack().context("cannot write the script to a temporary folder")?;
     let mut shell = Command::new("sh");
-    shell.args(["-c", SCRIPT, "install"]).args(&args.names);
-    anyhow::Error::new(shell.exec()).context("cannot start sh")
+    shell.arg(folder.path().join("install.sh")).args(&args.names);
+    let status = shell.status().context("cannot start sh")?;
+    anyhow::ensure!(
+        status.success(),
+        "the installation failed; fix the error above, and repeat this command"
+    );
+    Ok(())
+}
+
+fn unpack() -> std::io::Result<tempfile::TempDir> {
+    let folder = tempfile::Builder::new()
+        .permissions(fs::Permissions::from_mode(0o700))
+        .tempdir()?;
+    fs::create_dir(folder.path().join("locks"))?;
+    for (path, content) in FILES {
+        fs::write(folder.path().join(path), content)?;
+    }
+    Ok(folder)
 }

@@ -93,7 +93,7 @@ fn run(command: Command, global: &GlobalOptions) -> anyhow::Result<ExitCode> {
             return run_service(global.log_format, traces, agent::run(config));
         }
         Command::Lease(LeaseCommand::Hold(hold)) => return Ok(hold::run(hold, global)),
-        Command::Template(TemplateCommand::Install(args)) => return Err(install::run(&args)),
+        Command::Template(TemplateCommand::Install(args)) => install::run(&args)?,
         Command::Dev(flags) => return tokio_runtime::single_threaded()?.block_on(dev::run(flags)),
         Command::Init(args) => tokio_runtime::single_threaded()?.block_on(machine::init::run(args))?,
         Command::Join(args) => tokio_runtime::single_threaded()?.block_on(machine::join::run(args))?,
