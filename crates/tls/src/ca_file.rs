@@ -7,7 +7,7 @@
 use std::fs;
 use std::io::{self, Write as _};
 #[cfg(unix)]
-use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -80,15 +80,21 @@ fn has_signed(former: &FormerCa, successor: &str) -> bool {
         && cross.verify_signature(Some(issuer.public_key())).is_ok()
 }
 
-/// Replaces a file atomically, and keeps its owner and mode.
+/// Replaces a file atomically, and keeps its owner and its rights to read and write.
 fn replace_content(file: &Path, text: &str) -> io::Result<()> {
     let old = fs::metadata(file)?;
     let file = std::path::absolute(file)?;
     let mut new = tempfile::NamedTempFile::new_in(file.parent().unwrap_or(&file))?;
     new.write_all(text.as_bytes())?;
-    new.as_file().set_permissions(old.permissions())?;
     #[cfg(unix)]
-    fchown(new.as_file(), Some(old.uid()), None)?;
+    {
+        // Root also rewrites the file of a service, which could make it a link to a setuid program.
+        new.as_file()
+            .set_permissions(fs::Permissions::from_mode(old.mode() & 0o666))?;
+        fchown(new.as_file(), Some(old.uid()), None)?;
+    }
+    #[cfg(not(unix))]
+    new.as_file().set_permissions(old.permissions())?;
     new.as_file().sync_all()?;
     new.persist(file)?;
     Ok(())
