@@ -131,7 +131,7 @@ pub(crate) fn release(txn: &mut Txn<'_>, name: &LeaseName, token: FencingToken) 
     let Some(lease) = txn.state().lease(name).cloned() else {
         return Err(Rejection::LeaseLost);
     };
-    txn.authorize(Permission::KeepLease(&lease.owner))?;
+    txn.authorize(Permission::KeepLease(name, &lease.owner))?;
     if !lease.is_held_under(token) {
         return Err(Rejection::LeaseLost);
     }

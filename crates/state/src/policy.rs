@@ -71,7 +71,7 @@ pub enum Permission<'a> {
 
     HoldLease(&'a LeaseName),
     /// Renewing or releasing a lease of this owner.
-    KeepLease(&'a Principal),
+    KeepLease(&'a LeaseName, &'a Principal),
     /// Moving or withdrawing a candidate of this owner.
     KeepCandidate(&'a Principal),
     /// Seeing the leases and candidates of this owner in lists and events.
@@ -311,7 +311,6 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
                 operator(false, "watch events from before its creation")?;
             }
             match record {
-                AnyRecord::Session(session) if session.agent.as_ref().is_some_and(is_agent) => Ok(()),
                 AnyRecord::Session(session) => same_as(P::ReadSession(session)),
                 AnyRecord::Home(home) => same_as(P::ReadHome(home)),
                 AnyRecord::Saves(saves) => match state.home(&saves.id) {
@@ -333,7 +332,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
                 AnyRecord::User(user) => same_as(P::ReadUser(&user.name)),
                 AnyRecord::Token(token) => match &token.subject {
                     Subject::User(name) => same_as(P::ListTokens(Some(name))),
-                    Subject::Agent(id) => admin(is_agent(id), "watch tokens of other agents"),
+                    Subject::Agent(_) => admin(false, "watch tokens of agents"),
                     Subject::Join(_) => operator(false, "watch join tokens"),
                 },
                 AnyRecord::Member(_) | AnyRecord::Restored(_) | AnyRecord::Cluster(_) => {
@@ -416,7 +415,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
 
         P::ReadCommand(command) => {
             let session = || state.session_of(command);
-            operator(is_agent(&command.agent), "read commands of other users' sessions")
+            operator(false, "read commands of other users' sessions")
                 .or_else(|denial| session().filter(|session| owns(session)).map(drop).ok_or(denial))
         }
         P::SendCommand => operator(false, "send commands"),
@@ -443,7 +442,11 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
             }),
             (None, None) => Ok(()),
         },
-        P::KeepLease(owner) => only(owner == who, &|| format!("the lease belongs to {owner}")),
+        // Its fencing token is no secret, so any copy of the agent's API token could depose the leading replica.
+        P::KeepLease(name, _) if name.agent().is_some() => Err(Denial::Other(format!(
+            "only the connection that holds {name} can renew or release it"
+        ))),
+        P::KeepLease(_, owner) => only(owner == who, &|| format!("the lease belongs to {owner}")),
         P::KeepCandidate(owner) => only(owner == who, &|| format!("the candidate belongs to {owner}")),
         P::ListLeases(owner) => operator(owner == who, "list leases of others"),
         P::ReadLease(lease) => operator(
@@ -507,7 +510,8 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::RevokeToken(subject) => {
             let is_own = match subject {
                 Some(Subject::User(name)) => is_user(name),
-                Some(Subject::Agent(id)) => is_agent(id) || role >= Role::Operator,
+                // Not the agent itself, because a stolen token could end the connection of the leading replica.
+                Some(Subject::Agent(_)) => role >= Role::Operator,
                 Some(Subject::Join(_)) | None => false,
             };
             admin(is_own, "revoke tokens of other users")

@@ -30,6 +30,7 @@ use crate::api::paging::{Keys, PageQuery};
 use crate::api::query::{Name, NoQuery, Query, Read};
 use crate::api::{response, validate};
 use crate::app::AppState;
+use crate::auth::caller::AuthenticatedCaller;
 use crate::ids;
 use crate::request::{Committed, ReadRequest, ReadView, WriteRequest};
 
@@ -356,7 +357,7 @@ async fn live_views(
 ) -> Vec<api::Agent> {
     let mut agents: Vec<_> = records
         .iter()
-        .map(|agent| view(agent, snapshot.state()))
+        .map(|agent| view_for(&snapshot.caller, agent, snapshot.state()))
         .collect();
     if !snapshot.ask_leader || agents.is_empty() {
         return agents;
@@ -392,12 +393,22 @@ async fn live_views(
 fn agent_reply(request: &WriteRequest, done: &Committed) -> Result<Response> {
     let agent = done.record::<record::Agent>()?;
     let latest = request.app.node().view();
+    let body = view_for(&request.caller, agent, &latest.state);
     Ok(response::record(
         done.status(),
         done.revision,
         agent.changed,
-        &view(agent, &latest.state),
+        &body,
     ))
+}
+
+/// Converts an agent. Only operators get the progress of a drain, which names homes and their files.
+fn view_for(caller: &AuthenticatedCaller, record: &record::Agent, state: &regent_state::State) -> api::Agent {
+    let mut agent = view(record, state);
+    if !caller.may(state, Permission::ListHomes(None)) {
+        agent.drain = None;
+    }
+    agent
 }
 
 /// Converts an agent. `state` provides the agent's sessions.

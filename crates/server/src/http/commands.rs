@@ -51,8 +51,7 @@ pub(super) struct ListCommands {
 
 /// List commands
 ///
-/// Sorted by creation, oldest first. Users see the commands of their own sessions, agents their own, operators
-/// all.
+/// Sorted by creation, oldest first. Users see the commands of their own sessions, operators all.
 #[utoipa::path(get, path = "/api/v1/commands", tag = "commands", operation_id = "listCommands",
     params(ListCommands),
     responses((status = 200, description = "One page", body = api::CommandList), ReadProblems))]
@@ -96,7 +95,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
 
 /// Get a command
 ///
-/// Requires the user of the command's session, the command's agent, or an operator.
+/// Requires the user of the command's session, or an operator.
 #[utoipa::path(get, path = "/api/v1/commands/{id}", tag = "commands", operation_id = "getCommand",
     params(("id" = CommandId, Path, description = "Command id"), Read),
     responses((status = 200, description = "The command", body = api::Command), ReadProblems))]

@@ -241,7 +241,7 @@ pub(super) async fn renew(
 ) -> Result<Response> {
     let body: api::LeaseTokenBody = request.json()?;
     let owner = owner_of(&request, &name, body.token).await?;
-    request.authorize(Permission::KeepLease(&owner))?;
+    request.authorize(Permission::KeepLease(&name, &owner))?;
     let ttl_ms = renew_lease(&request, name, body.token).await?;
     let revision = request.app.node().view().revision;
     Ok(response::json(
