@@ -312,8 +312,7 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
             op.agent
         )));
     }
-    let runtime_changed =
-        !op.runtime_id.is_empty() && !agent.runtime_id.is_empty() && op.runtime_id != agent.runtime_id;
+    let runtime_changed = !agent.runtime_id.is_empty() && op.runtime_id != agent.runtime_id;
     if runtime_changed && let Some(why) = runtime_conflict(txn, &agent, op) {
         // The instruction comes first, because the reason in a close frame is truncated.
         return Err(Rejection::WrongState(format!(
@@ -322,9 +321,7 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
             agent.runtime_id, op.runtime_id
         )));
     }
-    if !op.runtime_id.is_empty() {
-        agent.runtime_id.clone_from(&op.runtime_id);
-    }
+    agent.runtime_id.clone_from(&op.runtime_id);
 
     let epoch = Epoch(txn.revision().0);
     let connection = Connection {
