@@ -26,9 +26,9 @@ use regent_runtime::saves::HomeAccess;
 use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{Runtime, RuntimeError, StartSpec};
 use regent_types::save::{ConnectionKey, HomeWork};
-use regent_types::{AgentId, FencingToken, HomeId, Revision, UserName};
+use regent_types::{AgentId, Code, FencingToken, HomeId, Revision, UserName};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
@@ -45,6 +45,8 @@ const MAX_JOBS_PER_USER: usize = 2;
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 /// Delay before a due job that could not begin is requested again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a job without a connection looks for the next one.
+const KEY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Attempts of the save before a shutdown. The first can conflict with the commit of an interrupted job.
 const LAST_SAVE_ATTEMPTS: usize = 3;
 /// Time for which a shutdown waits for the control plane.
@@ -131,6 +133,39 @@ impl SaveService {
         *self.key.lock() = key;
     }
 
+    fn key(&self) -> ConnectionKey {
+        self.key.lock().clone()
+    }
+
+    /// Sends a request of a running job. If its connection has ended, repeats it with the key of the next one, for as long as this
+    /// process holds the lease under `token`.
+    async fn send_across_reconnects<T, F>(
+        &self,
+        token: Option<FencingToken>,
+        send: impl Fn(ConnectionKey) -> F,
+    ) -> Result<T, regent_client::Error>
+    where
+        F: Future<Output = Result<T, regent_client::Error>>,
+    {
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        loop {
+            let key = self.key();
+            let refusal = match send(key.clone()).await {
+                Err(error) if error.code() == Some(Code::NotLeading) => error,
+                result => return result,
+            };
+            loop {
+                if Instant::now() >= deadline || !token.is_none_or(&self.holds_lease) {
+                    return Err(refusal);
+                }
+                if self.key() != key {
+                    break;
+                }
+                sleep(KEY_POLL_INTERVAL).await;
+            }
+        }
+    }
+
     /// Follows the list of work until `ended` completes.
     pub(crate) async fn run(self: Arc<Self>, ended: impl Future<Output = ()>) {
         let mut leading = self.leading.subscribe();
@@ -140,7 +175,7 @@ impl SaveService {
                 tokio::select! {
                     // The connection or the leadership has changed. Ask again, because the polled node may be gone.
                     _ = leading.changed() => {}
-                    list = self.client.home_work(&self.agent, seen.take()) => match list {
+                    list = self.client.home_work(&self.agent, self.key(), seen.take()) => match list {
                         Ok(list) => {
                             seen = Some(list.version);
                             self.assign(list.homes);

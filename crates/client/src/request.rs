@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use regent_types::save::ConnectionKey;
 use reqwest::{Method, Url};
 use serde::Serialize;
 
@@ -24,9 +26,10 @@ pub(crate) struct ApiRequest {
     pub(crate) method: Method,
     path: Vec<String>,
     query: Vec<(&'static str, String)>,
-    pub(crate) body: Option<Vec<u8>>,
+    pub(crate) body: Option<Bytes>,
     pub(crate) content_type: &'static str,
     pub(crate) if_match: Option<String>,
+    pub(crate) connection_key: Option<ConnectionKey>,
     pub(crate) retry_policy: RetryPolicy,
     /// True if `path` is relative to `/api/v1`.
     pub(crate) is_api: bool,
@@ -48,6 +51,7 @@ impl ApiRequest {
             body: None,
             content_type: "application/json",
             if_match: None,
+            connection_key: None,
             retry_policy,
             is_api: true,
             duration: Duration::ZERO,
@@ -82,7 +86,8 @@ impl ApiRequest {
     }
 
     pub(crate) fn body(mut self, body: &impl Serialize) -> Self {
-        self.body = Some(serde_json::to_vec(body).expect("bodies contain only types that JSON supports"));
+        let json = serde_json::to_vec(body).expect("bodies contain only types that JSON supports");
+        self.body = Some(json.into());
         self
     }
 

@@ -1,9 +1,11 @@
-//! Calls with which an agent saves and restores homes. All of them fail with `forbidden` for the token of another agent.
+//! Calls with which an agent saves and restores homes. Each needs the `key` of the agent's leading connection, and fails with
+//! `not_leading` otherwise.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use regent_types::id::FileName;
-use regent_types::save::{HomeJob, HomeWorkList, JobReport, JobRequest, POLL_SECONDS};
+use regent_types::save::{ConnectionKey, HomeJob, HomeWorkList, JobReport, JobRequest, POLL_SECONDS};
 use regent_types::{AgentId, RepositoryId};
 use reqwest::Method;
 
@@ -18,8 +20,14 @@ impl Client {
     ///
     /// # Errors
     /// `route_not_found` from a node of an older version.
-    pub async fn home_work(&self, agent: &AgentId, seen: Option<String>) -> Result<HomeWorkList, Error> {
+    pub async fn home_work(
+        &self,
+        agent: &AgentId,
+        key: ConnectionKey,
+        seen: Option<String>,
+    ) -> Result<HomeWorkList, Error> {
         let mut request = ApiRequest::get(["agents", agent.as_str(), "homes"]);
+        request.connection_key = Some(key);
         request.duration = Duration::from_secs(seen.as_ref().map_or(0, |_| POLL_SECONDS));
         self.fetch(request.query(seen.map(|seen| ("seen", seen)))).await
     }
@@ -28,8 +36,14 @@ impl Client {
     ///
     /// # Errors
     /// `wrong_state` if the home has just left the agent.
-    pub async fn home_job(&self, agent: &AgentId, home: &JobRequest) -> Result<Option<HomeJob>, Error> {
-        let request = ApiRequest::post(["agents", agent.as_str(), "homes", "jobs"]);
+    pub async fn home_job(
+        &self,
+        agent: &AgentId,
+        key: ConnectionKey,
+        home: &JobRequest,
+    ) -> Result<Option<HomeJob>, Error> {
+        let mut request = ApiRequest::post(["agents", agent.as_str(), "homes", "jobs"]);
+        request.connection_key = Some(key);
         self.fetch(request.body(home).retry_policy(RetryPolicy::Idempotent))
             .await
     }
@@ -38,8 +52,14 @@ impl Client {
     ///
     /// # Errors
     /// `wrong_state` if the job is outdated, also because an earlier attempt has committed it.
-    pub async fn report_home_job(&self, agent: &AgentId, report: &JobReport) -> Result<(), Error> {
-        let request = ApiRequest::post(["agents", agent.as_str(), "homes", "reports"]);
+    pub async fn report_home_job(
+        &self,
+        agent: &AgentId,
+        key: ConnectionKey,
+        report: &JobReport,
+    ) -> Result<(), Error> {
+        let mut request = ApiRequest::post(["agents", agent.as_str(), "homes", "reports"]);
+        request.connection_key = Some(key);
         self.send(request.body(report).retry_policy(RetryPolicy::Idempotent))
             .await
             .map(drop)
@@ -52,6 +72,7 @@ impl Client {
     pub async fn repository_file(
         &self,
         agent: &AgentId,
+        key: ConnectionKey,
         repository: &RepositoryId,
         name: &FileName,
         range: Option<(u32, u32)>,
@@ -59,7 +80,7 @@ impl Client {
         let range =
             range.map(|(offset, length)| [("offset", offset.to_string()), ("length", length.to_string())]);
         Ok(self
-            .send(file(Method::GET, agent, repository, name).query(range.into_iter().flatten()))
+            .send(file(Method::GET, agent, key, repository, name).query(range.into_iter().flatten()))
             .await?
             .body)
     }
@@ -71,19 +92,27 @@ impl Client {
     pub async fn add_repository_file(
         &self,
         agent: &AgentId,
+        key: ConnectionKey,
         repository: &RepositoryId,
         name: &FileName,
-        content: Vec<u8>,
+        content: Bytes,
     ) -> Result<(), Error> {
-        let mut request = file(Method::PUT, agent, repository, name);
+        let mut request = file(Method::PUT, agent, key, repository, name);
         request.body = Some(content);
         request.content_type = "application/octet-stream";
         self.send(request).await.map(drop)
     }
 }
 
-fn file(method: Method, agent: &AgentId, repository: &RepositoryId, name: &FileName) -> ApiRequest {
+fn file(
+    method: Method,
+    agent: &AgentId,
+    key: ConnectionKey,
+    repository: &RepositoryId,
+    name: &FileName,
+) -> ApiRequest {
     let mut request = ApiRequest::new(method, ["agents", agent.as_str(), "homes", "files"]);
+    request.connection_key = Some(key);
     request.duration = TRANSFER_TIMEOUT;
     request.query([("repository", repository.to_string()), ("name", name.to_string())])
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
 use regent_types::cluster::INDEX_HEADER;
+use regent_types::save::ConnectionKey;
 use regent_types::{Code, Problem, Revision};
 use reqwest::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, ETAG, HeaderMap, IF_MATCH};
 use reqwest::{Method, StatusCode};
@@ -215,6 +216,9 @@ impl Client {
         }
         if let Some(etag) = &request.if_match {
             builder = builder.header(IF_MATCH, etag);
+        }
+        if let Some(key) = &request.connection_key {
+            builder = builder.header(ConnectionKey::HEADER, &key.0);
         }
         if let Some(body) = &request.body {
             builder = builder

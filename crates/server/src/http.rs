@@ -23,6 +23,7 @@ mod history;
 mod home_jobs;
 mod homes;
 mod keys;
+mod leading_connection;
 mod lease_path;
 mod lease_prefixes;
 mod leases;

@@ -15,6 +15,8 @@ pub enum Code {
     Unauthenticated,
     /// 403: the caller lacks the permission.
     Forbidden,
+    /// 403: the request lacks the key of the connection that leads the agent.
+    NotLeading,
     /// 403: the request would exceed the quota of the user.
     QuotaExceeded,
     /// 404: the API has no such path.
@@ -111,7 +113,7 @@ impl Code {
         match self {
             Self::InvalidRequest => 400,
             Self::Unauthenticated => 401,
-            Self::Forbidden | Self::QuotaExceeded => 403,
+            Self::Forbidden | Self::NotLeading | Self::QuotaExceeded => 403,
             Self::RouteNotFound
             | Self::SessionNotFound
             | Self::HomeNotFound
@@ -159,6 +161,7 @@ impl Code {
             Self::InvalidRequest => "Invalid request",
             Self::Unauthenticated => "Not authenticated",
             Self::Forbidden => "Forbidden",
+            Self::NotLeading => "Not leading",
             Self::QuotaExceeded => "Quota exceeded",
             Self::RouteNotFound => "No such route",
             Self::SessionNotFound => "No such session",

@@ -68,15 +68,16 @@ pub struct JobRequest {
     pub home_id: HomeId,
     /// Asks for a save although none is due.
     pub periodic: bool,
-    /// `key` from the `welcome` of the connection that leads the agent.
-    #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = String))]
-    pub key: ConnectionKey,
 }
 
 /// Proves that a request comes from the replica with a certain connection. `Debug` hides it.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionKey(pub String);
+
+impl ConnectionKey {
+    /// Header in which an agent sends the key with each request about homes.
+    pub const HEADER: &str = "x-regent-connection-key";
+}
 
 impl fmt::Debug for ConnectionKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -3,8 +3,12 @@
 use std::io::Read as _;
 use std::process::Stdio;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use regent_harness::wire::Api;
 use regent_harness::{Dev, eventually_matches, send};
 use reqwest::Method;
+use ring::hmac;
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -128,7 +132,7 @@ async fn saves_stop_at_the_quota_of_the_store() {
     run(&dev, "user quota admin --disk 1Gi");
     create(&dev);
     run(&dev, "home snapshot work first");
-    let agent = dev.api(0).with_token(run(&dev, "agent token dev").trim());
+    let agent = as_leading_connection(&dev, "dev");
     let home = dev.json(&["home", "describe", "work"])["id"].clone();
     for round in 0..5 {
         let (repository, _) = last_save(&dev);
@@ -248,15 +252,10 @@ async fn agent_reaches_only_its_own_repositories() {
     let dev = start(json!({})).await;
     create(&dev);
     run(&dev, "home snapshot work first");
-    let as_agent = |id: &str| {
-        dev.api(0)
-            .with_token(run(&dev, &format!("agent token {id}")).trim())
-    };
-    let (own, other) = (as_agent("dev"), as_agent("dev-2"));
+    let own = as_leading_connection(&dev, "dev");
+    let other = as_leading_connection(&dev, "dev-2");
     let home = dev.json(&["home", "describe", "work"])["id"].clone();
     let ask = json!({ "homeId": home, "periodic": true });
-    // Regression: any token of the agent got the password.
-    own.post("agents/dev/homes/jobs", ask.clone()).await.is(403);
     let (repository, last) = last_save(&dev);
     let before = applied_index(&dev).await;
     let file = |agent, name| format!("agents/{agent}/homes/files?repository={repository}&name={name}");
@@ -312,4 +311,15 @@ fn last_save(dev: &Dev) -> (String, serde_json::Value) {
     let key = dev.json(&["home", "key", "work"]);
     let (_, repository) = key["repository"].as_str().unwrap().rsplit_once('/').unwrap();
     (repository.to_owned(), key["save"].clone())
+}
+
+/// Returns the API as a compromised agent has it. Derives the key of its connection as a node does.
+fn as_leading_connection(dev: &Dev, id: &str) -> Api {
+    let secret = std::fs::read_to_string(dev.path().join("cluster.secret")).unwrap();
+    let epoch = &dev.json(&["agent", "get", id])["epoch"];
+    let secret = hmac::Key::new(hmac::HMAC_SHA256, secret.trim().as_bytes());
+    let key = hmac::sign(&secret, format!("regent connection key {id} {epoch}").as_bytes());
+    dev.api(0)
+        .with_token(run(dev, &format!("agent token {id}")).trim())
+        .with_connection_key(&URL_SAFE_NO_PAD.encode(key))
 }

@@ -313,7 +313,8 @@ impl<'a> Helper<'a> {
         range: Option<(u32, u32)>,
     ) -> Result<Vec<u8>, Failure> {
         let SaveService { client, agent, .. } = self.saves;
-        let file = client.repository_file(agent, &key.id, &name, range).await;
+        let read = |connection| client.repository_file(agent, connection, &key.id, &name, range);
+        let file = self.saves.send_across_reconnects(self.token, read).await;
         let content = file.map_err(|error| store_failure(&error))?;
         if name == FileName::config() {
             self.files.0.insert(name, protocol::file_hash(&content));
@@ -327,7 +328,9 @@ impl<'a> Helper<'a> {
         let hash = name
             .content_hash()
             .unwrap_or_else(|| protocol::file_hash(&content));
-        let added = client.add_repository_file(agent, &key.id, &name, content).await;
+        let content = bytes::Bytes::from(content);
+        let add = |connection| client.add_repository_file(agent, connection, &key.id, &name, content.clone());
+        let added = self.saves.send_across_reconnects(self.token, add).await;
         added.map_err(|error| store_failure(&error))?;
         self.stored_bytes += u64::from(size).next_multiple_of(BLOCK_BYTES);
         if name.as_str().starts_with("data/") {
@@ -360,10 +363,9 @@ impl<'a> Helper<'a> {
             origin: self.origin,
             result,
         };
-        self.saves
-            .client
-            .report_home_job(&self.saves.agent, &report)
-            .await?;
+        let SaveService { client, agent, .. } = self.saves;
+        let send = |connection| client.report_home_job(agent, connection, &report);
+        self.saves.send_across_reconnects(self.token, send).await?;
         self.reported_bytes = self.stored_bytes;
         Ok(())
     }

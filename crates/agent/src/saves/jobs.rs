@@ -59,9 +59,8 @@ impl SaveService {
         let request = JobRequest {
             home_id: work.home_id,
             periodic: work.due.is_none(),
-            key: self.key.lock().clone(),
         };
-        let job = match self.client.home_job(&self.agent, &request).await {
+        let job = match self.client.home_job(&self.agent, self.key(), &request).await {
             Ok(Some(job)) => job,
             Ok(None) => return JobOutcome::Nothing,
             Err(error) => {

@@ -125,7 +125,11 @@ async fn report_lateness(
             origin: Revision(0),
             result: JobResult::Late,
         };
-        match saves.client.report_home_job(&saves.agent, &report).await {
+        match saves
+            .client
+            .report_home_job(&saves.agent, saves.key(), &report)
+            .await
+        {
             Ok(()) => drop(saved_until.changed().await),
             // The cluster also rejects the report for a home that this agent is only restoring.
             Err(_) => sleep(FIRST_INTERVAL).await,

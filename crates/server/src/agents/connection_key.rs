@@ -1,6 +1,6 @@
 //! Lets an agent prove in a request that it has a certain connection.
 //!
-//! A token of an agent works from anywhere and leaves no trace, but each connection is in the log. So passwords of repositories
+//! A token of an agent works from anywhere and leaves no trace, but each connection is in the log. So all requests about homes
 //! need the key of the leading connection, which only its `welcome` contains. Each node can check it, because it derives from the
 //! cluster's secret.
 

@@ -64,6 +64,13 @@ pub(crate) async fn read_file(request: Request<Body>, caller: &Principal) -> Res
     FILES.read(&parts.headers, body, || caller.to_string()).await
 }
 
+/// Reads a refused file without keeping it, because a client that is still sending would not see the refusal.
+pub(crate) async fn discard_file(request: Request<Body>) {
+    let mut body = http_body_util::Limited::new(request.into_body(), FILES.per_body);
+    let rest = async { while let Some(Ok(_)) = body.frame().await {} };
+    let _ = tokio::time::timeout(BODY_TIMEOUT, rest).await;
+}
+
 /// Reads and parses the body of a caller without a token.
 pub(crate) async fn read_anonymous<T: Serialize + DeserializeOwned>(
     proxies: &TrustedProxies,

@@ -43,10 +43,11 @@ pub(crate) fn base() -> utoipa::openapi::OpenApi {
 #[schema(value_type = String, format = Binary)]
 pub(crate) struct Binary(());
 
-const READ: [Code; 22] = [
+const READ: [Code; 23] = [
     Code::InvalidRequest,
     Code::Unauthenticated,
     Code::Forbidden,
+    Code::NotLeading,
     Code::SessionNotFound,
     Code::HomeNotFound,
     Code::AgentNotFound,

@@ -1,6 +1,7 @@
 //! Serves `/agents/{id}/homes`: the jobs with which agents save and restore homes, and the files of their repositories.
 //!
-//! Invariant: a request that changes nothing writes nothing to the log, so an idle home costs no entry.
+//! Invariants: only the leading connection of an agent gets an answer. A request that changes nothing writes nothing to the log,
+//! so an idle home costs no entry.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
@@ -11,8 +12,8 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use regent_state::limits::cut;
 use regent_state::operation::{self, MirrorResult, ReportJob, ReportMirror};
-use regent_state::record::{Agent, Repository};
-use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Permission};
+use regent_state::record::Repository;
+use regent_state::{Caller, Leadership, Meta, Operation, Outcome};
 use regent_types::id::FileName;
 use regent_types::save::{HomeJob, HomeWorkList, JobReport, JobRequest, JobResult, POLL_SECONDS};
 use regent_types::{AgentId, Code, RepositoryId, Revision};
@@ -21,8 +22,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use utoipa::IntoParams;
 
 use super::event_limits::{Permit, Streams};
-use crate::agents::connection_key::ConnectionKeys;
-use crate::api::error::{ApiError, Result, find, not_serving};
+use super::leading_connection::PresentedKey;
+use crate::api::error::{ApiError, Result, not_serving};
 use crate::api::openapi::{Binary, ReadProblems, WriteProblems};
 use crate::api::query::{Name, Query, Read};
 use crate::api::{body, response};
@@ -66,27 +67,28 @@ pub(super) struct File {
 ///
 /// For agents. Lists the homes that need periodic saves, or have a job.
 #[utoipa::path(get, path = "/api/v1/agents/{id}/homes", tag = "agents", operation_id = "listHomeWork",
-    params(("id" = AgentId, Path, description = "Agent id"), Seen),
+    params(("id" = AgentId, Path, description = "Agent id"), PresentedKey, Seen),
     responses((status = 200, description = "The work", body = HomeWorkList), ReadProblems))]
 pub(super) async fn list_work(
     request: ReadRequest,
     Name(id): Name<AgentId>,
+    key: PresentedKey,
     Query(Seen { seen }): Query<Seen>,
 ) -> Result<Response> {
     let app = request.app();
     let deadline = Instant::now() + Duration::from_secs(POLL_SECONDS);
     {
         let view = request.view(Read::default()).await?;
-        view.authorize(Permission::ConnectAgent(&id))?;
-        find::<Agent>(view.state(), &id)?;
+        key.authorize(request.app(), view.state(), &view.caller, &id)?;
     }
     let mut changes = app.work_watch().subscribe(&id);
     loop {
         let began = Instant::now();
         let view = app.node().view();
-        request
+        let caller = request
             .caller()
             .revalidate(&view.state, app.node().cluster_now())?;
+        key.authorize(app, &view.state, &caller, &id)?;
         let homes = view.state.home_work(&id);
         let revision = view.revision;
         drop(view);
@@ -114,29 +116,24 @@ pub(super) async fn list_work(
 
 /// Begin a job on a home
 ///
-/// For agents. Answers `null` if the agent has no job for the home. A job contains a password, so only the leading
-/// replica gets one.
+/// For agents. Answers `null` if the agent has no job for the home. A job contains the password of a repository.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/homes/jobs", tag = "agents", operation_id = "beginHomeJob",
     request_body = JobRequest,
-    params(("id" = AgentId, Path, description = "Agent id")),
+    params(("id" = AgentId, Path, description = "Agent id"), PresentedKey),
     responses((status = 200, description = "The job", body = Option<HomeJob>), WriteProblems))]
-pub(super) async fn begin_job(Name(agent): Name<AgentId>, request: WriteRequest) -> Result<Response> {
-    request.authorize(Permission::ConnectAgent(&agent))?;
+pub(super) async fn begin_job(
+    Name(agent): Name<AgentId>,
+    key: PresentedKey,
+    request: WriteRequest,
+) -> Result<Response> {
+    let mut view = request.app.read().await?;
+    key.authorize(&request.app, &view.state, &request.caller, &agent)?;
     let JobRequest {
         home_id: home,
         periodic,
-        key,
     } = request.json()?;
     let job_in = |state: &regent_state::State| state.home_job(&state.saved_home(home)?, &agent, periodic);
-    let mut view = request.app.read().await?;
     if job_in(&view.state).is_some() {
-        let keys = ConnectionKeys::new(&request.app.options().signing_secret());
-        let leading = view.state.agent(&agent).and_then(|agent| agent.leading());
-        if !leading.is_some_and(|connection| keys.accepts(&agent, connection.epoch, &key)) {
-            return Err(ApiError::forbidden(format!(
-                "only the replica that leads agent {agent} gets its jobs"
-            )));
-        }
         let prepare = Operation::PrepareSave {
             agent: agent.clone(),
             home,
@@ -157,10 +154,15 @@ pub(super) async fn begin_job(Name(agent): Name<AgentId>, request: WriteRequest)
 /// For agents. Answers 409 if the home was saved, moved or reverted after the job began, or if no store has all files of a new save.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/homes/reports", tag = "agents", operation_id = "reportHomeJob",
     request_body = JobReport,
-    params(("id" = AgentId, Path, description = "Agent id")),
+    params(("id" = AgentId, Path, description = "Agent id"), PresentedKey),
     responses((status = 204, description = "The result is committed"), WriteProblems))]
-pub(super) async fn report_job(Name(agent): Name<AgentId>, request: WriteRequest) -> Result<Response> {
-    request.authorize(Permission::ConnectAgent(&agent))?;
+pub(super) async fn report_job(
+    Name(agent): Name<AgentId>,
+    key: PresentedKey,
+    request: WriteRequest,
+) -> Result<Response> {
+    let view = request.app.read().await?;
+    key.authorize(&request.app, &view.state, &request.caller, &agent)?;
     let JobReport {
         home_id: home,
         ticket,
@@ -170,7 +172,6 @@ pub(super) async fn report_job(Name(agent): Name<AgentId>, request: WriteRequest
         origin,
         result,
     } = request.json()?;
-    let view = request.app.read().await?;
     let mut upload = None;
     if let (JobResult::Saved { .. }, Some(id), Some(list)) = (&result, &repository, list)
         && list.is_list()
@@ -246,16 +247,17 @@ async fn propose_if_needed(
 ///
 /// For the agent that has the home, or is getting it. The body is empty if the file does not exist.
 #[utoipa::path(get, path = "/api/v1/agents/{id}/homes/files", tag = "agents", operation_id = "readRepositoryFile",
-    params(("id" = AgentId, Path, description = "Agent id"), File),
+    params(("id" = AgentId, Path, description = "Agent id"), PresentedKey, File),
     responses((status = 200, description = "The bytes", body = inline(Binary), content_type = "application/octet-stream"), ReadProblems))]
 pub(super) async fn read_file(
     request: ReadRequest,
     Name(id): Name<AgentId>,
+    key: PresentedKey,
     Query(file): Query<File>,
 ) -> Result<Response> {
     let permit = TRANSFERS.open(request.caller())?;
     let view = request.view(Read::default()).await?;
-    view.authorize(Permission::ConnectAgent(&id))?;
+    key.authorize(request.app(), view.state(), &view.caller, &id)?;
     let state = view.state();
     let granted = state
         .readable_repository(&id, &file.repository)
@@ -285,24 +287,31 @@ pub(super) async fn read_file(
 /// For the agent that saves the home. A file has at most 64 MiB, and the SHA-256 that its name contains. An existing file stays as
 /// it is. Answers 409 if the stores are full.
 #[utoipa::path(put, path = "/api/v1/agents/{id}/homes/files", tag = "agents", operation_id = "addRepositoryFile",
-    params(("id" = AgentId, Path, description = "Agent id"), File),
+    params(("id" = AgentId, Path, description = "Agent id"), PresentedKey, File),
     request_body(content = inline(Binary), content_type = "application/octet-stream"),
     responses((status = 204, description = "The store has a file of this name, durably"), WriteProblems))]
 pub(super) async fn add_file(
     State(app): State<AppState>,
     request: ReadRequest,
     Name(id): Name<AgentId>,
+    key: PresentedKey,
     Query(file): Query<File>,
     upload: Request,
 ) -> Result<Response> {
-    request
-        .caller()
-        .authorize(&app.node().view().state, Permission::ConnectAgent(&id))?;
+    // Other holders of the token must not use up the agent's budget for bodies. This node may not know a new connection yet.
+    if key
+        .authorize(&app, &app.node().view().state, request.caller(), &id)
+        .is_err()
+        && let Err(refusal) = key.authorize(&app, &app.read().await?.state, request.caller(), &id)
+    {
+        body::discard_file(upload).await;
+        return Err(refusal);
+    }
     // Before the grant, because a client that is still sending would not see the refusal.
     let content = body::read_file(upload, &request.caller().principal).await?;
     let _permit = TRANSFERS.open(request.caller())?;
     let view = request.view(Read::default()).await?;
-    view.authorize(Permission::ConnectAgent(&id))?;
+    key.authorize(request.app(), view.state(), &view.caller, &id)?;
     let state = view.state();
     let granted = state
         .writable_repository(&id, &file.repository)

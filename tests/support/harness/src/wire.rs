@@ -91,6 +91,7 @@ pub struct Api {
     http: reqwest::Client,
     base: String,
     token: String,
+    headers: HeaderMap,
 }
 
 impl Dev {
@@ -107,6 +108,7 @@ impl Api {
             http: crate::http_builder().timeout(WAIT_TIMEOUT).build().unwrap(),
             base: origin.to_owned(),
             token: token.to_owned(),
+            headers: HeaderMap::new(),
         }
     }
 
@@ -123,6 +125,14 @@ impl Api {
         }
     }
 
+    /// Returns the same API with the key of an agent's connection.
+    pub fn with_connection_key(&self, key: &str) -> Self {
+        let mut api = self.clone();
+        api.headers
+            .insert("x-regent-connection-key", key.parse().unwrap());
+        api
+    }
+
     /// Returns the token.
     pub fn token(&self) -> &str {
         &self.token
@@ -135,7 +145,10 @@ impl Api {
 
     /// Builds a request. See [`Api::url`] for the path.
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        let request = self.http.request(method, self.url(path));
+        let request = self
+            .http
+            .request(method, self.url(path))
+            .headers(self.headers.clone());
         if self.token.is_empty() {
             request
         } else {

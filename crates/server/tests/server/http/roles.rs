@@ -95,11 +95,11 @@ POST /agents/$agent/uncordon
 POST /agents/$agent/lost
 POST /agents/$agent/token
 POST /agents/$agent/commands | | {"action":"ping"}
-GET /agents/$agent/homes
-POST /agents/$agent/homes/jobs | | {"homeId":1,"periodic":false}
-POST /agents/$agent/homes/reports | | {"homeId":1,"ticket":1,"storedBytes":0,"result":"missing"}
-GET /agents/$agent/homes/files?repository=a&name=config | repository of another agent
-PUT /agents/$agent/homes/files?repository=a&name=config | repository of another agent
+GET /agents/$agent/homes | needs the key of the connection
+POST /agents/$agent/homes/jobs | needs the key of the connection | {"homeId":1,"periodic":false}
+POST /agents/$agent/homes/reports | needs the key of the connection | {"homeId":1,"ticket":1,"storedBytes":0,"result":"missing"}
+GET /agents/$agent/homes/files?repository=a&name=config | needs the key of the connection
+PUT /agents/$agent/homes/files?repository=a&name=config | needs the key of the connection
 DELETE /agents/$agent?force=true | | | ends
 GET /commands?session=$session | | | shows $command
 GET /commands/$command
