@@ -34,6 +34,7 @@ use regent_types::frame::{
     AgentFrame, DiskReport, Empty, Heartbeat, HeldLease, Hello, HomeSize, Homes, Members, PROTOCOL,
     ServerFrame, Welcome,
 };
+use regent_types::save::ConnectionKey;
 use regent_types::{ClusterId, FencingToken, SessionName, stream};
 
 pub use self::effect::{Effect, Fatal};
@@ -88,7 +89,8 @@ pub struct Controller {
     /// Token of the last `welcome`. Newer than `highest` until the first command arrives.
     granted: Option<FencingToken>,
     connection: Liveness,
-    welcomed: bool,
+    /// Key of the last `welcome`.
+    key: Option<ConnectionKey>,
     /// Set before the agent exits. No command starts after that.
     shutdown: Option<Shutdown>,
     runs: RunTable,
@@ -116,7 +118,7 @@ impl Controller {
             highest: known.highest,
             granted: None,
             connection: Liveness::Disconnected,
-            welcomed: false,
+            key: None,
             shutdown: None,
             runs: RunTable::new(known.parallel.map_or(MAX_PARALLEL, NonZeroUsize::get)),
             inventory: SessionInventory::default(),
@@ -392,7 +394,7 @@ impl Controller {
 
     /// Returns whether a node has answered `hello` since the agent started.
     pub fn was_welcomed(&self) -> bool {
-        self.welcomed
+        self.key.is_some()
     }
 
     fn handle_welcome(&mut self, now: Millis, welcome: Welcome) {
@@ -419,7 +421,7 @@ impl Controller {
                 return;
             }
         }
-        self.welcomed = true;
+        self.key = Some(welcome.key);
         let heartbeat = self.connection.welcomed(now, welcome.heartbeat_ms);
         tracing::info!(node = %welcome.node, epoch = %welcome.epoch, heartbeat, "connected");
         self.heartbeat();
@@ -448,6 +450,7 @@ impl Controller {
             boot_id: self.boot_id.clone(),
             sessions,
             leases,
+            key: self.key.clone(),
         }));
     }
 

@@ -185,6 +185,9 @@ pub struct Hello {
     /// All leases of the agent.
     #[serde(default)]
     pub leases: Vec<HeldLease>,
+    /// `key` of the last `welcome` that this process has received. It replaces that connection without a ping.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<ConnectionKey>,
 }
 
 /// Payload of `heartbeat`.

@@ -340,6 +340,7 @@ impl Connection {
             stale_ms: self.params.stale_ms,
             runtime_id: hello.runtime_id,
             boot_id: hello.boot_id.chars().take(MAX_RUNTIME_ID).collect(),
+            key: hello.key,
             holds: holds.map(|lease| lease.token),
             sessions: Some(hello.sessions.into_iter().map(reports::in_hello).collect()),
             since: self.since(),
@@ -358,6 +359,7 @@ impl Connection {
             runtime_id: String::new(),
             boot_id: String::new(),
             sessions: None,
+            key: None,
             holds: None,
             since: self.since(),
         }));

@@ -7,8 +7,10 @@
 
 use regent_state::operation::AgentConnected;
 use regent_state::{Operation, Rejection};
-use regent_types::{Epoch, LeaseName};
+use regent_types::Epoch;
+use regent_types::save::ConnectionKey;
 
+use crate::agents::connection_key::ConnectionKeys;
 use crate::app::AppState;
 
 /// Rejects a join if the previous connection still answers. `own` is the current epoch of the same socket, if
@@ -17,12 +19,12 @@ pub(super) async fn reject_duplicate(
     app: &AppState,
     operation: &Operation,
     own: Option<Epoch>,
+    key: &ConnectionKey,
 ) -> Result<(), Rejection> {
     let Operation::AgentConnected(AgentConnected {
         agent,
         replica,
         since,
-        holds,
         ..
     }) = operation
     else {
@@ -38,10 +40,10 @@ pub(super) async fn reject_duplicate(
     let Some(previous) = previous.filter(|found| found.epoch.0 <= since.0 && Some(found.epoch) != own) else {
         return Ok(());
     };
-    // Only the process of the previous connection knows its token. If that node is frozen, waiting for the ping would cost
+    // Only the process of the previous connection knows its key. If that node is frozen, waiting for the ping would cost
     // the replica its lease.
-    let lease = view.state.lease(&LeaseName::of_agent(agent));
-    if lease.is_some_and(|lease| Some(lease.token) == *holds) {
+    let keys = ConnectionKeys::new(&app.options().signing_secret());
+    if keys.accepts(agent, previous.epoch, key) {
         return Ok(());
     }
     let is_alive = app

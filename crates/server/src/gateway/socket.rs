@@ -281,13 +281,15 @@ impl ConnectionDriver {
                 return false;
             }
             Effect::Join(join) => {
+                let key = join.key.clone().unwrap_or_default();
                 let operation =
                     join.operation(&self.params, app.waiters().location(), crate::ids::command_id());
                 self.joining = true;
                 let current_epoch = self.connection.disconnect_epoch();
                 let work = async move {
                     Completion::Joined(
-                        match duplicate_agents::reject_duplicate(&app, &operation, current_epoch).await {
+                        match duplicate_agents::reject_duplicate(&app, &operation, current_epoch, &key).await
+                        {
                             Ok(()) => propose_join(&app, operation).await,
                             Err(rejection) => JoinResult::Rejected(rejection),
                         },

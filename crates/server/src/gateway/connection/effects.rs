@@ -4,6 +4,7 @@ use regent_state::operation::{AgentConnected, ReportedSession};
 use regent_state::record::WaiterLocation;
 use regent_state::{Operation, Rejection};
 use regent_types::frame::DiskReport;
+use regent_types::save::ConnectionKey;
 use regent_types::{
     AgentId, CandidateId, CommandId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, Revision, TokenId,
 };
@@ -94,6 +95,8 @@ pub(in crate::gateway) struct JoinRequest {
     pub(in crate::gateway) sessions: Option<Vec<ReportedSession>>,
     /// Token of the agent's own lease, if the replica claims to hold it.
     pub(in crate::gateway) holds: Option<FencingToken>,
+    /// Key of the previous connection of this process.
+    pub(in crate::gateway) key: Option<ConnectionKey>,
     /// Connections that joined after this revision are not superseded; the join is rejected instead.
     pub(in crate::gateway) since: Revision,
 }
