@@ -30,6 +30,7 @@ mod sessions;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroUsize;
 
+use regent_types::agent::RegisterAgent;
 use regent_types::frame::{
     AgentFrame, DiskReport, Empty, Heartbeat, HeldLease, Hello, HomeSize, Homes, Members, PROTOCOL,
     ServerFrame, Welcome,
@@ -60,6 +61,8 @@ pub struct InitialState {
     pub runtime_id: String,
     /// Boot id of this machine, or an empty text if the runtime cannot run exclusive sessions.
     pub boot_id: String,
+    /// Properties of this process, for `hello`.
+    pub registration: Option<Box<RegisterAgent>>,
     /// Cluster that the data folder belongs to, if it is known.
     pub membership: Option<ClusterIdentity>,
     /// Highest fencing token seen.
@@ -84,6 +87,7 @@ pub struct Controller {
     leadership: Option<Leadership>,
     runtime_id: String,
     boot_id: String,
+    registration: Option<Box<RegisterAgent>>,
     membership: Option<ClusterIdentity>,
     highest: FencingToken,
     /// Token of the last `welcome`. Newer than `highest` until the first command arrives.
@@ -114,6 +118,7 @@ impl Controller {
             leadership: known.replica.map(Leadership::new),
             runtime_id: known.runtime_id,
             boot_id: known.boot_id,
+            registration: known.registration,
             membership: known.membership,
             highest: known.highest,
             granted: None,
@@ -451,6 +456,7 @@ impl Controller {
             sessions,
             leases,
             key: self.key.clone(),
+            registration: self.registration.clone(),
         }));
     }
 

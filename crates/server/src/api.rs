@@ -6,6 +6,7 @@ pub(crate) mod idempotency;
 pub(crate) mod openapi;
 pub(crate) mod paging;
 pub(crate) mod query;
+pub(crate) mod registration;
 pub(crate) mod response;
 pub(crate) mod slow_reader;
 pub(crate) mod validate;

@@ -56,6 +56,13 @@ pub struct RegisterAgent {
     pub optional: AgentFields,
 }
 
+impl RegisterAgent {
+    /// Returns the feature level that its fields need.
+    pub(crate) fn level(&self) -> u32 {
+        self.optional.level().max(self.capabilities.optional.level())
+    }
+}
+
 /// Arguments of [`Operation::AgentConnected`](crate::Operation::AgentConnected).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the names and types of most fields say everything")]
@@ -77,6 +84,8 @@ pub struct AgentConnected {
     pub runtime_id: String,
     /// See [`Agent::boot_id`].
     pub boot_id: String,
+    /// Properties of the process. They replace those of the agent if the connection leads.
+    pub registration: Option<Box<RegisterAgent>>,
     /// Token of the lease `agent/{id}` that the replica believes to hold.
     pub holds: Option<FencingToken>,
     /// Process through which the replica waits for the lease from now on.
@@ -105,7 +114,11 @@ pub(crate) fn register(txn: &mut Txn<'_>, op: &RegisterAgent) -> Applied {
         );
         return Ok(Outcome::upserted(txn.put(EventKind::AgentRegistered, new), true));
     };
-    let agent = describe(
+    // The caller may be a standby, a copy of the machine, or a thief of the token.
+    if !by_operator && old.leading().is_some() {
+        return Ok(old.into());
+    }
+    let mut agent = describe(
         Agent {
             allowed,
             ..Agent::clone(&old)
@@ -113,6 +126,12 @@ pub(crate) fn register(txn: &mut Txn<'_>, op: &RegisterAgent) -> Applied {
         op,
         by_operator,
     );
+    let is_new_process = !by_operator || op.capabilities != Capabilities::default();
+    if is_new_process {
+        // `is_shutting_down` stays: an agent registers before it connects, and its sessions must not move in between.
+        agent.problem = None;
+        agent.is_low_on_disk = false;
+    }
     if agent == *old {
         return Ok(old.into());
     }
@@ -202,9 +221,6 @@ fn describe(mut agent: Agent, op: &RegisterAgent, by_operator: bool) -> Agent {
     }
     if takes(false, op.capabilities == Capabilities::default()) {
         agent.capabilities.clone_from(&op.capabilities);
-        // `is_shutting_down` stays: an agent registers before it connects, and its sessions must not move in between.
-        agent.problem = None;
-        agent.is_low_on_disk = false;
     }
     agent
 }
@@ -346,6 +362,10 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
     };
     let is_other_boot = token.is_some() && agent.boot_id != op.boot_id;
     if let Some(token) = token {
+        if let Some(registration) = &op.registration {
+            let by_operator = false;
+            agent = describe(agent, registration, by_operator);
+        }
         agent.boot_id.clone_from(&op.boot_id);
         agent.is_silent = false;
         agent.is_shutting_down = false;

@@ -705,9 +705,10 @@ impl Operation {
                 let reports = op.sessions.iter().flatten();
                 reports
                     .map(|report| report.optional.level())
+                    .chain(op.registration.as_deref().map(RegisterAgent::level))
                     .fold(FIRST_LEVEL, u32::max)
             }
-            Self::RegisterAgent(op) => op.optional.level().max(op.capabilities.optional.level()),
+            Self::RegisterAgent(op) => op.level(),
             Self::RenewLogin(op) => op
                 .verified
                 .as_ref()

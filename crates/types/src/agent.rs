@@ -176,7 +176,7 @@ pub struct AllocatedResources {
 }
 
 /// Body of `POST /agents/register`. Unknown fields are ignored, because StreamSpace agents send additional ones.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct RegisterAgent {

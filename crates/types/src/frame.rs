@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::agent::Capacity;
+use crate::agent::{Capacity, RegisterAgent};
 use crate::lenient;
 use crate::save::ConnectionKey;
 use crate::stream::{StreamId, StreamTarget};
@@ -188,6 +188,9 @@ pub struct Hello {
     /// `key` of the last `welcome` that this process has received. It replaces that connection without a ping.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<ConnectionKey>,
+    /// Properties of this process. They replace those of the agent if this connection leads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub registration: Option<Box<RegisterAgent>>,
 }
 
 /// Payload of `heartbeat`.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use regent_client::clock::boot_ms;
+use regent_runtime::Runtime;
 use regent_types::agent::{Capabilities, RegisterAgent};
 use regent_types::duration::HumanDuration;
 use regent_types::frame::{Reason, ServerFrame};
@@ -15,6 +16,7 @@ use super::{AgentService, MAX_BACKOFF};
 use crate::attempt::{ConnectAttempt, ConnectError, NewConnection};
 use crate::connection::{Connection, ConnectionEvent, NodeAddress};
 use crate::error::Error;
+use crate::options::Options;
 
 /// Lifetime after which a connection counts as stable and resets the backoff.
 const STABLE_CONNECTION: Duration = MAX_BACKOFF;
@@ -25,7 +27,8 @@ const MAX_AUTH_FAILURES: u32 = 6;
 impl AgentService {
     /// Registers the agent if necessary, lists the runtime's sessions, and connects.
     pub(super) fn connect_after(&self, wait: Duration) -> ConnectAttempt {
-        let register = (!self.registered).then(|| (self.client.clone(), self.registration()));
+        let register =
+            (!self.registered).then(|| (self.client.clone(), registration(&self.options, &*self.runtime)));
         let runtime = self.runtime.clone();
         // The cluster file or the first `welcome` provides the cluster id. A shared runtime needs it before
         // its first list.
@@ -81,36 +84,6 @@ impl AgentService {
             replica: self.options.replica.clone(),
             cluster: self.controller.cluster().cloned(),
             led: self.has_led.then(|| self.runtime.runtime_id().to_owned()),
-        }
-    }
-
-    fn registration(&self) -> RegisterAgent {
-        let platform = if self.options.platform.is_empty() {
-            self.runtime.kind().as_str().to_owned()
-        } else {
-            self.options.platform.clone()
-        };
-        let capabilities = Capabilities {
-            isolation: Some(self.runtime.isolation()),
-            runs: Some(self.runtime.template_kinds().to_vec()),
-            host_timeout: Some(HumanDuration(
-                u64::try_from(self.options.host_timeout.as_millis()).unwrap_or(u64::MAX),
-            )),
-            shared_storage: self.options.shared_storage.clone(),
-            saves_on: (self.executor.saves.as_ref())
-                .map(|_| procfs::sys::kernel::random::boot_id().unwrap_or_default()),
-        };
-        RegisterAgent {
-            agent_id: self.options.agent_id.clone(),
-            platform,
-            region: self.options.region.clone(),
-            capacity: self.options.capacity,
-            labels: self.options.labels.clone(),
-            folders: self.options.folders.keys().cloned().collect(),
-            allowed_users: None,
-            allowed_groups: None,
-            metadata: serde_json::json!({ "version": env!("CARGO_PKG_VERSION"), "runtime": self.runtime.kind() }),
-            capabilities: Some(capabilities),
         }
     }
 
@@ -235,5 +208,37 @@ impl AgentService {
             .map_or(0, |index| index + 1);
         self.server.clone_from(&servers[next % servers.len()]);
         self.attempt = Some(self.connect_after(wait));
+    }
+}
+
+/// Returns the properties of this process.
+pub(super) fn registration(options: &Options, runtime: &dyn Runtime) -> RegisterAgent {
+    let platform = if options.platform.is_empty() {
+        runtime.kind().as_str().to_owned()
+    } else {
+        options.platform.clone()
+    };
+    let capabilities = Capabilities {
+        isolation: Some(runtime.isolation()),
+        runs: Some(runtime.template_kinds().to_vec()),
+        host_timeout: Some(HumanDuration(
+            u64::try_from(options.host_timeout.as_millis()).unwrap_or(u64::MAX),
+        )),
+        shared_storage: options.shared_storage.clone(),
+        saves_on: runtime
+            .home_access()
+            .map(|_| procfs::sys::kernel::random::boot_id().unwrap_or_default()),
+    };
+    RegisterAgent {
+        agent_id: options.agent_id.clone(),
+        platform,
+        region: options.region.clone(),
+        capacity: options.capacity,
+        labels: options.labels.clone(),
+        folders: options.folders.keys().cloned().collect(),
+        allowed_users: None,
+        allowed_groups: None,
+        metadata: serde_json::json!({ "version": env!("CARGO_PKG_VERSION"), "runtime": runtime.kind() }),
+        capabilities: Some(capabilities),
     }
 }

@@ -13,6 +13,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::connect::registration;
 use super::{AgentService, INITIAL_BACKOFF, MAX_BACKOFF, TAKEOVER_TIMEOUT};
 use crate::control::membership::cluster_file;
 use crate::control::{ClusterIdentity, Controller, InitialState};
@@ -70,6 +71,7 @@ impl AgentService {
             replica,
             runtime_id: runtime.runtime_id().to_owned(),
             boot_id: runtime.deadlines().map(Deadlines::boot_id).unwrap_or_default(),
+            registration: Some(Box::new(registration(&options, &*runtime))),
             membership,
             highest: recovered.highest,
             outcomes: recovered.outcomes,

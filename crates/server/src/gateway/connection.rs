@@ -30,6 +30,7 @@ use regent_types::{CommandId, Epoch, FencingToken, LeaseName, ReplicaName, Revis
 pub(super) use self::effects::{ConnectionParams, Effect, JoinRequest, JoinResult};
 use self::streamspace::Streamspace;
 use super::report_queues::ReportQueues;
+use crate::api::registration;
 
 /// Timeout for the first frame of a connection that did not state its protocol. The gateway then sends a v2
 /// `ping`.
@@ -311,6 +312,17 @@ impl Connection {
             );
             return self.close(CLOSE_POLICY, reason);
         }
+        let registration = match hello
+            .registration
+            .map(|body| registration::parse(*body))
+            .transpose()
+        {
+            Ok(registration) => registration.map(Box::new),
+            Err(error) => {
+                let reason = format!("invalid registration: {}", error.problem().detail);
+                return self.close(CLOSE_POLICY, reason);
+            }
+        };
         // The replica name comes from the query of the connect request or, if it is missing there, from
         // `hello`.
         if let Some(replica) = hello.replica
@@ -340,6 +352,7 @@ impl Connection {
             stale_ms: self.params.stale_ms,
             runtime_id: hello.runtime_id,
             boot_id: hello.boot_id.chars().take(MAX_RUNTIME_ID).collect(),
+            registration,
             key: hello.key,
             holds: holds.map(|lease| lease.token),
             sessions: Some(hello.sessions.into_iter().map(reports::in_hello).collect()),
@@ -359,6 +372,7 @@ impl Connection {
             runtime_id: String::new(),
             boot_id: String::new(),
             sessions: None,
+            registration: None,
             key: None,
             holds: None,
             since: self.since(),

@@ -11,13 +11,12 @@ use axum::extract::{FromRequest as _, State};
 use axum::http::{Request, StatusCode};
 use axum::response::Response;
 use futures::future::join_all;
-use regent_state::operation::{CreateCommand, CreateToken, RegisterAgent};
+use regent_state::operation::{CreateCommand, CreateToken};
 use regent_state::record::{self, Scheduling, Subject, TokenFields};
 use regent_state::{Caller, Operation, Permission, Request as Proposal};
 use regent_types::agent as api;
 use regent_types::auth::ApiToken;
 use regent_types::command::{Command, CreateCommand as CreateCommandBody};
-use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, Cpu, Memory, Time};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -28,7 +27,7 @@ use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::paging::{Keys, PageQuery};
 use crate::api::query::{Name, NoQuery, Query, Read};
-use crate::api::{response, validate};
+use crate::api::{registration, response, validate};
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::ids;
@@ -85,7 +84,8 @@ pub(super) async fn get(
 /// Creates or updates the description of an agent. The agent is online only while it is connected. Platform,
 /// region, labels and capacity that an operator sets take precedence: the agent cannot change them and can only
 /// report a smaller capacity. Requires the role operator, or the agent's own token. Only operators can
-/// reserve the agent for users and groups.
+/// reserve the agent for users and groups. While a connection leads the agent, its own token changes nothing here: a process
+/// sends its properties in `hello`.
 #[utoipa::path(post, path = "/api/v1/agents/register", tag = "agents", operation_id = "registerAgent",
     request_body = api::RegisterAgent,
     params(("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
@@ -94,25 +94,7 @@ pub(super) async fn get(
 pub(super) async fn register(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
     let body: api::RegisterAgent = request.json()?;
     request.authorize(Permission::RegisterAgent(&body.agent_id))?;
-    validate::word("platform", &body.platform)?;
-    validate::word("region", &body.region)?;
-    validate::labels("labels", &body.labels)?;
-    super::templates::check_count("folders", body.folders.len())?;
-    body.folders
-        .iter()
-        .try_for_each(|name| validate::word("folders", name))?;
-    let operation = RegisterAgent {
-        capacity: validate::capacity(&body.capacity)?,
-        metadata: validate::json("metadata", &body.metadata)?,
-        capabilities: capabilities(body.capabilities.unwrap_or_default(), body.folders),
-        optional: record::AgentFields::default(),
-        id: body.agent_id,
-        platform: body.platform,
-        region: body.region,
-        labels: body.labels,
-        allowed_users: body.allowed_users,
-        allowed_groups: body.allowed_groups,
-    };
+    let operation = registration::parse(body)?;
     let done = request.propose(Operation::RegisterAgent(operation)).await?;
     agent_reply(&request, &done)
 }
@@ -473,30 +455,4 @@ pub(super) fn isolation(record: &record::Agent) -> Option<api::Isolation> {
         record::Isolation::Sandbox => api::Isolation::Sandbox,
         record::Isolation::Container => api::Isolation::Container,
     })
-}
-
-fn capabilities(reported: api::Capabilities, folders: Vec<String>) -> record::Capabilities {
-    let kind = |kind| match kind {
-        api::TemplateKind::Command => Some(record::TemplateKind::Command),
-        api::TemplateKind::Image => Some(record::TemplateKind::Image),
-        api::TemplateKind::Regent => Some(record::TemplateKind::Regent),
-        api::TemplateKind::Pod => Some(record::TemplateKind::Pod),
-        api::TemplateKind::Unknown => None,
-    };
-    record::Capabilities {
-        isolation: reported.isolation.and_then(|isolation| match isolation {
-            api::Isolation::None => Some(record::Isolation::None),
-            api::Isolation::Sandbox => Some(record::Isolation::Sandbox),
-            api::Isolation::Container => Some(record::Isolation::Container),
-            api::Isolation::Unknown => None,
-        }),
-        runs: reported
-            .runs
-            .map(|kinds| kinds.into_iter().filter_map(kind).collect()),
-        host_timeout: reported.host_timeout.map(HumanDuration::millis),
-        shared_storage: reported.shared_storage,
-        machine: reported.saves_on.map(regent_state::limits::cut),
-        folders: folders.into_iter().collect(),
-        optional: record::CapabilityFields::default(),
-    }
 }

@@ -347,7 +347,7 @@ async fn run_process(
             } else {
                 Vec::new()
             },
-            parallel: None,
+            ..InitialState::default()
         }
     };
     let (events, mut received) = mpsc::channel(QUEUE_LENGTH);

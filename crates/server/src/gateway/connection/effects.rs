@@ -1,6 +1,6 @@
 //! Input and output of a connection: its parameters, the effects that it requests, and the result of joining.
 
-use regent_state::operation::{AgentConnected, ReportedSession};
+use regent_state::operation::{AgentConnected, RegisterAgent, ReportedSession};
 use regent_state::record::WaiterLocation;
 use regent_state::{Operation, Rejection};
 use regent_types::frame::DiskReport;
@@ -95,6 +95,7 @@ pub(in crate::gateway) struct JoinRequest {
     pub(in crate::gateway) sessions: Option<Vec<ReportedSession>>,
     /// Token of the agent's own lease, if the replica claims to hold it.
     pub(in crate::gateway) holds: Option<FencingToken>,
+    pub(in crate::gateway) registration: Option<Box<RegisterAgent>>,
     /// Key of the previous connection of this process.
     pub(in crate::gateway) key: Option<ConnectionKey>,
     /// Connections that joined after this revision are not superseded; the join is rejected instead.
@@ -120,6 +121,7 @@ impl JoinRequest {
             stale_ms: self.stale_ms,
             runtime_id: self.runtime_id,
             boot_id: self.boot_id,
+            registration: self.registration,
             holds: self.holds,
             at,
             sessions: self.sessions,
