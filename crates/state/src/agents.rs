@@ -425,6 +425,7 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
     } else if lost_leadership {
         sync::agent_offline(txn, &op.agent);
     }
+    tokens::retire_former(txn, &op.agent, &op.token);
     Ok(Outcome::Connected { epoch, token })
 }
 

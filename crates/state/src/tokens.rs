@@ -27,6 +27,9 @@ pub const MAX_TOKENS_PER_SUBJECT: usize = 1_000;
 const MAX_JOIN_MS: u64 = 24 * 60 * 60 * 1_000;
 /// Lifetime of the token for the root user of a node, in milliseconds.
 const ROOT_TOKEN_MS: u64 = 30 * 24 * 60 * 60 * 1_000;
+/// Time for which older tokens of an agent outlive the first connection with a new one, in milliseconds. Lets an operator restart one
+/// replica after the other.
+const FORMER_TOKEN_MS: u64 = 60 * 60 * 1_000;
 /// Maximum size of a description in bytes.
 const MAX_DESCRIPTION: usize = 1_000;
 
@@ -94,6 +97,7 @@ fn admin_token(
         description: description.to_owned(),
         login: false,
         made_by: None,
+        created: txn.revision(),
         created_at: txn.now(),
         expires_at: None,
         is_permanent: false,
@@ -222,6 +226,7 @@ pub(crate) fn insert(txn: &mut Txn<'_>, op: &CreateToken) -> Applied {
         description: op.description.clone(),
         login: op.login.is_some(),
         made_by: parent.map(|parent| parent.id.clone()),
+        created: txn.revision(),
         created_at: now,
         expires_at: own_end.into_iter().chain(parent_end).min(),
         is_permanent: op.is_permanent,
@@ -302,6 +307,27 @@ fn check_join_token(scope: &JoinScope, ttl_ms: Option<u64>) -> Result<(), Reject
         field: "expiresIn".to_owned(),
         message: "must be given for join tokens, and be at most 24h".to_owned(),
     })
+}
+
+/// Lets the tokens of an agent expire that are older than the one with which it has connected.
+pub(crate) fn retire_former(txn: &mut Txn<'_>, agent: &AgentId, used: &TokenId) {
+    let subject = Subject::Agent(agent.clone());
+    // An admin can connect any agent with her own token.
+    let Some(used) = txn.state().token(used).filter(|token| token.subject == subject) else {
+        return;
+    };
+    let end = txn.now().plus(FORMER_TOKEN_MS);
+    let reason = format!("replaced by token {}", used.id);
+    let former: Vec<_> = txn
+        .state()
+        .tokens_of(&subject)
+        .filter(|token| token.created < used.created && token.expires_at.is_none_or(|at| at > end))
+        .map(|token| ApiToken::clone(token))
+        .collect();
+    for mut token in former {
+        token.expires_at = Some(end);
+        txn.put_with_reason(EventKind::TokenReplaced, token, &reason);
+    }
 }
 
 /// Revokes a token.

@@ -109,6 +109,8 @@ pub(crate) enum Command {
         force: bool,
     },
     /// Create an API token for an agent and print it. It cannot be shown again.
+    ///
+    /// All older tokens of the agent expire an hour after its first connection with this one. Give all replicas the same token.
     Token {
         /// ID of the agent.
         id: AgentId,

@@ -233,7 +233,8 @@ async fn schedule(
 /// Create a token for an agent
 ///
 /// Returns a new API token for the agent. The secret cannot be retrieved again. Requires the role operator, or
-/// a join token for this agent, which can be used once.
+/// a join token for this agent, which can be used once. Older tokens of the agent expire an hour after its first connection
+/// with this one.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/token", tag = "agents", operation_id = "createAgentToken",
     params(("id" = AgentId, Path, description = "Agent id. The agent need not be registered yet"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe for 24 h. A retry returns the same token, but without its secret")),

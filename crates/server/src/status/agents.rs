@@ -1,7 +1,7 @@
 //! Finds the problems of agents. An agent is healthy if one of its replicas leads, and has passed its own checks.
 
 use regent_state::State;
-use regent_state::record::{Agent, Exit, Isolation};
+use regent_state::record::{Agent, Exit, Isolation, Subject};
 use regent_types::Time;
 
 use crate::problems::{Finding, MAX_FINDINGS, ProblemCode, Readers};
@@ -113,13 +113,26 @@ fn unhealthy(state: &State, agent: &Agent) -> Option<Finding> {
 }
 
 fn expiring_token(state: &State, agent: &Agent, now: u64) -> Option<Finding> {
-    let token = state.token(&agent.leading()?.token)?;
-    let end = token.expires_at?.0;
-    let notice = EXPIRY_NOTICE_MS.min(end.saturating_sub(token.created_at.0) / 4);
-    if now + notice < end {
-        return None;
-    }
-    let message = format!("the token of agent {} expires at {}", agent.id, Time(end));
+    let message = agent.connections.iter().find_map(|(replica, connection)| {
+        let token = state.token(&connection.token)?;
+        let end = token.expires_at?.0;
+        // The tokens of agents have no lifetime of their own.
+        let is_former = matches!(token.subject, Subject::Agent(_));
+        let notice = EXPIRY_NOTICE_MS.min(end.saturating_sub(token.created_at.0) / 4);
+        if !is_former && now + notice < end {
+            return None;
+        }
+        let user = match replica.as_str() {
+            "" => format!("agent {}", agent.id),
+            name => format!("replica {name} of agent {}", agent.id),
+        };
+        let cause = if is_former {
+            ", because a newer one was used"
+        } else {
+            ""
+        };
+        Some(format!("the token of {user} expires at {}{cause}", Time(end)))
+    })?;
     Some(Finding::new(ProblemCode::AgentTokenExpiring, &agent.id, message))
 }
 

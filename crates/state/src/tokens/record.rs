@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use regent_types::{AgentId, NodeId, TokenId, UserName};
+use regent_types::{AgentId, NodeId, Revision, TokenId, UserName};
 use serde::{Deserialize, Serialize};
 
 use crate::store::optional::optional_fields;
@@ -27,6 +27,8 @@ pub struct ApiToken {
     pub login: bool,
     /// Token with which it was created. It is revoked together with that token.
     pub made_by: Option<TokenId>,
+    /// Revision of creation.
+    pub created: Revision,
     /// Time of creation.
     pub created_at: Timestamp,
     /// Time of expiry. `None` means never.
