@@ -2,7 +2,7 @@
 import { useState } from 'preact/hooks';
 import { send } from '../api/client';
 import type { User } from '../api/types';
-import { users } from '../state/live';
+import { tokens, users } from '../state/live';
 import { user as self } from '../state/login';
 import { bytes, cores, plural, quantity } from '../text';
 import { ask, attempt, Field, FormDialog, tell } from '../ui/dialog';
@@ -107,7 +107,13 @@ export function Users() {
 }
 
 async function remove(user: User): Promise<void> {
-  const text = `User ${user.username} is deleted, with all tokens. ${plural(user.used.sessions, 'session')} will be ended. Homes are kept for 30 days.`;
+  const remaining = tokens.all.value
+    .filter((token) => token.createdBy === user.username && token.user !== user.username && !token.join)
+    .map((token) => `${token.id} (${token.agentId ? `agent ${token.agentId}` : `user ${token.user}`})`);
+  const warning = remaining.length
+    ? ` Tokens that this user has created for others can remain: ${remaining.join(', ')}.`
+    : '';
+  const text = `User ${user.username} is deleted, with all own tokens. ${plural(user.used.sessions, 'session')} will be ended. Homes are kept for 30 days.${warning}`;
   if (await ask('Delete this user?', text, 'Delete user'))
     await attempt(() => send('DELETE', `/users/${user.username}`));
 }

@@ -22,6 +22,7 @@ const COLUMNS: Column<ApiToken>[] = [
     by: (token) => token.expiresAt ?? '~',
     class: 'wide',
   },
+  { title: 'Created by', text: (token) => token.createdBy ?? '', class: 'wide' },
   { title: 'Actions', show: (token) => <RevokeButton token={token} />, class: 'buttons' },
 ];
 

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use regent_types::{AgentId, NodeId, TokenId};
+use regent_types::{AgentId, NodeId, TokenId, UserName};
 use serde::{Deserialize, Serialize};
 
 use crate::agents;
@@ -225,6 +225,8 @@ pub(crate) fn join(txn: &mut Txn<'_>, op: &JoinMachine) -> Applied {
     if txn.state().joined_machine(op).is_none() {
         // Choose the name while that of the dead machine is still taken.
         let name = txn.state().name_for_machine(&op.name, op.agent_hash());
+        let join_token = txn.state().token_by_hash(&op.token);
+        let created_by = join_token.and_then(|token| token.created_by.clone());
         if let Some(dead) = &op.replaces {
             remove_dead(txn, dead, &name)?;
         }
@@ -232,7 +234,7 @@ pub(crate) fn join(txn: &mut Txn<'_>, op: &JoinMachine) -> Applied {
             add_member(txn, node, &name, op.token);
         }
         if let Some(token) = &op.agent_token {
-            add_agent_token(txn, &name, token)?;
+            add_agent_token(txn, &name, token, created_by)?;
         }
     }
     if let Some((used, _)) = txn.state().join_token(&op.token, txn.now().0) {
@@ -281,7 +283,12 @@ fn add_member(txn: &mut Txn<'_>, node: &NewNode, name: &AgentId, token: [u8; 32]
 }
 
 /// Gives the agent of a machine a token that never expires, unless it has this one already.
-fn add_agent_token(txn: &mut Txn<'_>, name: &AgentId, (id, hash): &(TokenId, [u8; 32])) -> Applied {
+fn add_agent_token(
+    txn: &mut Txn<'_>,
+    name: &AgentId,
+    (id, hash): &(TokenId, [u8; 32]),
+    created_by: Option<UserName>,
+) -> Applied {
     if txn.state().agent_with_token(hash).is_some() {
         return Ok(Outcome::Stale);
     }
@@ -296,7 +303,7 @@ fn add_agent_token(txn: &mut Txn<'_>, name: &AgentId, (id, hash): &(TokenId, [u8
         renewal_key: None,
         optional: TokenFields::default(),
     };
-    tokens::insert(txn, &token)
+    tokens::insert(txn, &token, created_by)
 }
 
 /// Gives the member that `regent init` has created its name, and the agent beside it a token. Idempotent.
@@ -309,7 +316,7 @@ pub(crate) fn name_first(
     txn.authorize(Permission::ActAsCluster)?;
     let mut member = members::find(txn, id)?;
     if let Some(token) = agent_token {
-        add_agent_token(txn, name, token)?;
+        add_agent_token(txn, name, token, None)?;
     }
     member.name = Some(name.clone());
     Ok(txn.put(EventKind::MemberUpdated, member).into())

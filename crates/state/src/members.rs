@@ -155,7 +155,7 @@ pub(crate) fn enrol(txn: &mut Txn<'_>, hash: &[u8; 32], op: &CreateToken) -> App
              `regent token create --join agent:{agent}`"
         )));
     }
-    let made = tokens::insert(txn, op)?;
+    let made = tokens::insert(txn, op, join.created_by.clone())?;
     tokens::revoke(txn, &join.id, &format!("used by agent {agent}"));
     Ok(made)
 }

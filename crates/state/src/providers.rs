@@ -144,7 +144,7 @@ pub(crate) fn sign_in(txn: &mut Txn<'_>, op: &SignIn) -> Applied {
         optional: TokenFields::default(),
     };
     // First, because it can still reject the operation.
-    let created = tokens::insert(txn, &token)?;
+    let created = tokens::insert(txn, &token, None)?;
     store_user(txn, user, &op.token);
     Ok(created)
 }

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use regent_types::{AgentId, NodeId, TokenId, UserName};
+use regent_types::{AgentId, NodeId, Principal, TokenId, UserName};
 use serde::{Deserialize, Serialize};
 
 use crate::agents;
@@ -70,7 +70,11 @@ impl State {
 /// rejected.
 pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateToken) -> Applied {
     may_create(txn, op)?;
-    insert(txn, op)
+    let created_by = match txn.actor.principal() {
+        Some(Principal::User(name)) => Some(name),
+        Some(Principal::Agent(_)) | None => None,
+    };
+    insert(txn, op, created_by)
 }
 
 /// Creates a permanent token for the admin of a new or restored cluster.
@@ -97,6 +101,7 @@ fn admin_token(
         description: description.to_owned(),
         login: false,
         made_by: None,
+        created_by: None,
         created: txn.revision(),
         created_at: txn.now(),
         expires_at: None,
@@ -139,6 +144,17 @@ pub(crate) fn revoke_of_root(txn: &mut Txn<'_>, node: NodeId) {
     }
 }
 
+/// Revokes the unused join tokens and links that a user has created.
+pub(crate) fn revoke_join_tokens_of(txn: &mut Txn<'_>, user: &UserName) {
+    let own =
+        txn.state().tokens().values().filter(|token| {
+            matches!(token.subject, Subject::Join(_)) && token.created_by.as_ref() == Some(user)
+        });
+    for id in own.map(|token| token.id.clone()).collect::<Vec<_>>() {
+        revoke(txn, &id, "its creator was deleted");
+    }
+}
+
 /// Exchanges the token of a link to the console for a login of an admin.
 pub(crate) fn redeem_link(
     txn: &mut Txn<'_>,
@@ -152,6 +168,7 @@ pub(crate) fn redeem_link(
         return Err(Rejection::Unauthenticated);
     };
     let link = link.clone();
+    login.created_by = txn.state().token(&link).and_then(|link| link.created_by.clone());
     login.login = true;
     login.expires_at = Some(txn.now().plus(ttl_ms));
     revoke(txn, &link, "used for a login");
@@ -181,7 +198,7 @@ fn token_of_local_admin(
 }
 
 /// Creates a token without checking permissions.
-pub(crate) fn insert(txn: &mut Txn<'_>, op: &CreateToken) -> Applied {
+pub(crate) fn insert(txn: &mut Txn<'_>, op: &CreateToken, created_by: Option<UserName>) -> Applied {
     if op.description.len() > MAX_DESCRIPTION {
         return Err(Rejection::Invalid {
             field: "description".to_owned(),
@@ -226,6 +243,7 @@ pub(crate) fn insert(txn: &mut Txn<'_>, op: &CreateToken) -> Applied {
         description: op.description.clone(),
         login: op.login.is_some(),
         made_by: parent.map(|parent| parent.id.clone()),
+        created_by,
         created: txn.revision(),
         created_at: now,
         expires_at: own_end.into_iter().chain(parent_end).min(),

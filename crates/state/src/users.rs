@@ -84,6 +84,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &UserName) -> Applied {
     sessions::homes::orphan(txn, &user);
     leases::remove_owner(txn, &Principal::User(name.clone()), why);
     tokens::revoke_all(txn, &Subject::User(name.clone()), |_| true);
+    tokens::revoke_join_tokens_of(txn, name);
     txn.remove::<User>(EventKind::UserDeleted, name, "");
     Ok(Outcome::Done)
 }

@@ -269,6 +269,10 @@ pub struct ApiToken {
     pub role: Option<Role>,
     /// Description given at creation.
     pub description: String,
+    /// User who has created the token, or the join token for which it was exchanged. That user may have been deleted. Absent for logins
+    /// and other tokens from the cluster itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_by: Option<UserName>,
     /// Time of creation.
     pub created_at: Time,
     /// Time at which the token expires; `null` if it does not expire.

@@ -50,7 +50,15 @@ pub(crate) enum Command {
     },
 }
 
-const COLUMNS: [&str; 6] = ["ID", "FOR", "ROLE", "AGE", "EXPIRES AT", "DESCRIPTION"];
+const COLUMNS: [&str; 7] = [
+    "ID",
+    "FOR",
+    "ROLE",
+    "CREATED BY",
+    "AGE",
+    "EXPIRES AT",
+    "DESCRIPTION",
+];
 
 fn row(t: &ApiToken) -> Vec<String> {
     let user = t.user.as_ref().map(|u| format!("user:{u}"));
@@ -60,6 +68,7 @@ fn row(t: &ApiToken) -> Vec<String> {
         t.id.to_string(),
         or_dash(subject.as_ref()),
         t.role.map_or("-", Role::as_str).to_owned(),
+        or_dash(t.created_by.as_ref()),
         output::age(t.created_at),
         or_dash(t.expires_at.as_ref()),
         t.description.clone(),
@@ -95,6 +104,26 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         Command::List => output::records(format, &client.all_tokens().await?, &COLUMNS, row),
         Command::Revoke { id } => Ok(client.delete_token(&id).await?),
     }
+}
+
+/// Lists the tokens that a deleted user has created, and that are still valid.
+pub(super) async fn list_remaining(client: &Client, user: &UserName, format: Format) -> anyhow::Result<()> {
+    // Fails for an admin who has deleted herself.
+    let Ok(mut tokens) = client.all_tokens().await else {
+        output::note(&format!(
+            "tokens that {user} has created for others may remain; see `regent token list`"
+        ));
+        return Ok(());
+    };
+    tokens.retain(|token| token.created_by.as_ref() == Some(user));
+    if tokens.is_empty() {
+        return Ok(());
+    }
+    output::note(&format!(
+        "warning: {user} may know the following tokens, which remain valid. End each with `regent token revoke ID`. If an agent \
+         uses it, first restart that agent with a new one from `regent agent token`"
+    ));
+    output::records(format, &tokens, &COLUMNS, row)
 }
 
 /// Prints the secret of a new token. The table format prints nothing else, so that scripts can use it directly.

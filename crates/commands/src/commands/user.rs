@@ -159,7 +159,10 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             output::record(format, &user, &COLUMNS, row)
         }
         Command::List => output::records(format, &client.all_users().await?, &COLUMNS, row),
-        Command::Delete { name } => Ok(client.delete_user(&name).await?),
+        Command::Delete { name } => {
+            client.delete_user(&name).await?;
+            super::token::list_remaining(client, &name, format).await
+        }
         Command::Passwd {
             name,
             password_file,

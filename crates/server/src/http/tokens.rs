@@ -197,6 +197,7 @@ pub(super) fn view(record: &record::ApiToken, state: &State) -> api::ApiToken {
         },
         role,
         description: record.description.clone(),
+        created_by: record.created_by.clone(),
         created_at: record.created_at.into(),
         expires_at: record.expires_at.map(Time::from),
     }

@@ -27,6 +27,8 @@ pub struct ApiToken {
     pub login: bool,
     /// Token with which it was created. It is revoked together with that token.
     pub made_by: Option<TokenId>,
+    /// User who has created it, or the join token for which it was exchanged. `None` for logins and other tokens from the cluster.
+    pub created_by: Option<UserName>,
     /// Revision of creation.
     pub created: Revision,
     /// Time of creation.
