@@ -37,8 +37,8 @@ const TAIL_BYTES: u64 = 512 << 10;
 /// Fields of records that lines contain. Others may have secrets, such as arguments, variables, payloads and output.
 /// Lists that users control are missing too, because they would let one user fill the disk.
 const FIELDS: &str = "action agentId agents allowExec allowedGroups allowedNetworks allowedUsers audiences baseImage clientId \
-                      expiresAt formerClusterIds groups groupsClaim home id issuer join jwksUrl keys maxRole network ownedNames \
-                      owner provider quota role rules scheduling sessionId subject template trustEmail user userClaim users";
+                      createdBy expiresAt formerClusterIds groups groupsClaim home id issuer join jwksUrl keys maxRole network ownedNames \
+                      owner provider quota replicas role rules scheduling sessionId subject template trustEmail user userClaim users";
 
 #[derive(Clone)]
 pub(crate) struct AuditLog {
@@ -240,7 +240,7 @@ fn line(id: EventId, event: &Event, state: &State) -> Value {
     }
     json!({
         "cluster": state.cluster_id(), "id": id.to_string(), "time": Time::from(event.at), "kind": event.name(),
-        "subject": event.record.subject(), "by": event.actor, "reason": event.reason, "record": record,
+        "subject": event.record.subject(), "by": event.actor, "tokenId": event.token, "reason": event.reason, "record": record,
     })
 }
 

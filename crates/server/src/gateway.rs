@@ -18,9 +18,12 @@ mod report_queues;
 mod socket;
 mod streamspace;
 
+use std::net::SocketAddr;
+
+use axum::Extension;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
-use axum::extract::{Query, State, WebSocketUpgrade};
+use axum::extract::{ConnectInfo, Query, State, WebSocketUpgrade};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use regent_panics::contain;
@@ -74,6 +77,7 @@ pub(crate) async fn connect(
     State(app): State<AppState>,
     query: Result<Query<ConnectQuery>, QueryRejection>,
     headers: HeaderMap,
+    peer: Option<Extension<ConnectInfo<SocketAddr>>>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
     let Query(query) = query.map_err(|error| ApiError::field("agent_id", error.body_text()))?;
@@ -109,10 +113,15 @@ pub(crate) async fn connect(
             "this node, or this agent on this node, has too many connections; connect to another node";
         return Err(ApiError::busy(detail, 5));
     };
+    let address =
+        peer.map(|Extension(ConnectInfo(peer))| app.options().trusted_proxies.client(peer.ip(), &headers));
     let params = ConnectionParams {
         agent,
         replica,
         token,
+        address: address
+            .map(|ip| ip.to_canonical().to_string())
+            .unwrap_or_default(),
         node: app.id(),
         heartbeat_ms: app.options().heartbeat_ms(),
         stale_ms: app.options().stale_ms(),

@@ -84,6 +84,8 @@ pub struct AgentConnected {
     pub runtime_id: String,
     /// See [`Agent::boot_id`].
     pub boot_id: String,
+    /// See [`Connection::address`].
+    pub address: String,
     /// Properties of the process. They replace those of the agent if the connection leads.
     pub registration: Option<Box<RegisterAgent>>,
     /// Token of the lease `agent/{id}` that the replica believes to hold.
@@ -347,6 +349,7 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
         connected_at: txn.now(),
         stale_ms: op.stale_ms,
         token: op.token.clone(),
+        address: op.address.clone(),
         optional: ConnectionFields::default(),
     };
     let was_online = agent.is_online();

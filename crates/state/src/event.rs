@@ -7,9 +7,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use regent_types::Revision;
 use regent_types::command::CommandStatus;
 use regent_types::session::SessionState;
+use regent_types::{Revision, TokenId};
 
 use crate::store::tables::{AnyRecord, EventKind};
 use crate::time::Timestamp;
@@ -46,6 +46,8 @@ pub struct Event {
     pub record: AnyRecord,
     /// Caller of the operation: `user:alice`, `agent:dev`, or `system` for the cluster itself.
     pub actor: String,
+    /// API token of the caller. `None` for the cluster itself.
+    pub token: Option<TokenId>,
     /// Explanation for users, if the kind does not say enough.
     pub reason: Option<String>,
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::duration::HumanDuration;
 use crate::lenient::{self, Fallback};
-use crate::{AgentId, Cpu, Epoch, FencingToken, Memory, NodeId, ReplicaName, Time, UserName};
+use crate::{AgentId, Cpu, Epoch, FencingToken, Memory, NodeId, ReplicaName, Time, TokenId, UserName};
 
 /// Connection status of an agent. `online` if at least one of its replicas is connected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -292,6 +292,7 @@ pub struct Agent {
 /// A connected replica of an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
 pub struct AgentReplica {
     /// Name of the replica; empty if the agent runs without replicas.
     pub name: ReplicaName,
@@ -299,6 +300,10 @@ pub struct AgentReplica {
     pub node: NodeId,
     /// `true` if this replica leads: it receives the commands, and its reports are accepted.
     pub leader: bool,
+    /// Id of the API token with which it has connected.
+    pub token_id: TokenId,
+    /// IP address from which it has connected.
+    pub address: String,
 }
 
 /// Response to `GET /agents`.

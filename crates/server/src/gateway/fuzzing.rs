@@ -169,6 +169,7 @@ impl FuzzCluster {
             stale_ms: 4_000,
             opened_at: self.state.revision(),
             expects_hello: false,
+            address: String::new(),
             keys: ConnectionKeys::new(b""),
         }
     }

@@ -444,6 +444,8 @@ pub(super) fn view(record: &record::Agent, state: &regent_state::State) -> api::
             .map(|(name, connection)| api::AgentReplica {
                 name: name.clone(),
                 node: connection.node,
+                token_id: connection.token.clone(),
+                address: connection.address.clone(),
                 leader: record.leader.as_ref().is_some_and(|(leader, _)| leader == name),
             })
             .collect(),

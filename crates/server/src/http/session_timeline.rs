@@ -194,6 +194,7 @@ mod tests {
     #[test]
     fn record_replaces_lost_events_and_other_users_are_hidden() {
         let foreign = Event {
+            token: None,
             kind: EventKind::SessionState,
             at: Timestamp(1),
             record: AnyRecord::Session(Arc::new(session(

@@ -269,6 +269,8 @@ pub struct Connection {
     pub stale_ms: u64,
     /// API token with which the agent authenticated.
     pub token: TokenId,
+    /// IP address of the process, as its node sees it. Empty if unknown.
+    pub address: String,
     /// Optional fields.
     pub optional: ConnectionFields,
 }

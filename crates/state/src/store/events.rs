@@ -284,6 +284,7 @@ mod tests {
             at: Timestamp(0),
             record: AnyRecord::User(Arc::new(user)),
             actor: actor.to_owned(),
+            token: None,
             reason: None,
         })
     }

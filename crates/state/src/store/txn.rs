@@ -189,6 +189,7 @@ impl<'a> Txn<'a> {
             at: self.now(),
             record,
             actor: self.actor.to_string(),
+            token: self.actor.client().map(|client| client.token.clone()),
             reason: (!reason.is_empty()).then(|| reason.to_owned()),
         };
         let is_next = self.state.events.push(id, Arc::new(event));

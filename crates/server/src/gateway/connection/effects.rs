@@ -19,6 +19,8 @@ pub(in crate::gateway) struct ConnectionParams {
     pub(in crate::gateway) replica: ReplicaName,
     /// API token with which the agent authenticated.
     pub(in crate::gateway) token: TokenId,
+    /// IP address of the agent.
+    pub(in crate::gateway) address: String,
     pub(in crate::gateway) node: NodeId,
     pub(in crate::gateway) heartbeat_ms: u64,
     pub(in crate::gateway) stale_ms: u64,
@@ -116,6 +118,7 @@ impl JoinRequest {
             replica: self.replica,
             since: self.since,
             node: params.node,
+            address: params.address.clone(),
             token: params.token.clone(),
             protocol: self.protocol,
             stale_ms: self.stale_ms,

@@ -125,6 +125,7 @@ impl World {
             stale_ms: STALE,
             opened_at: self.state.revision(),
             expects_hello: false,
+            address: String::new(),
             keys: ConnectionKeys::new(b""),
         }
     }

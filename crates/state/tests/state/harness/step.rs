@@ -845,6 +845,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 stale_ms: step.number("stale").unwrap_or(4_000),
                 runtime_id: step.raw("runtime").unwrap_or_default().to_owned(),
                 boot_id: step.raw("boot").unwrap_or_default().to_owned(),
+                address: String::new(),
                 registration: None,
                 holds: match step.raw("holds") {
                     Some("current") => held(),
