@@ -141,6 +141,7 @@ fn connect_agent(state: &mut State, admin: &Caller) -> (AgentId, Epoch) {
         stale_ms: 60_000,
         runtime_id: String::new(),
         boot_id: String::new(),
+        boots: Vec::new(),
         address: String::new(),
         registration: None,
         holds: None,

@@ -61,6 +61,8 @@ pub struct InitialState {
     pub runtime_id: String,
     /// Boot id of this machine, or an empty text if the runtime cannot run exclusive sessions.
     pub boot_id: String,
+    /// See [`Hello::boots`].
+    pub boots: Vec<String>,
     /// Properties of this process, for `hello`.
     pub registration: Option<Box<RegisterAgent>>,
     /// Cluster that the data folder belongs to, if it is known.
@@ -87,6 +89,7 @@ pub struct Controller {
     leadership: Option<Leadership>,
     runtime_id: String,
     boot_id: String,
+    boots: Vec<String>,
     registration: Option<Box<RegisterAgent>>,
     membership: Option<ClusterIdentity>,
     highest: FencingToken,
@@ -118,6 +121,7 @@ impl Controller {
             leadership: known.replica.map(Leadership::new),
             runtime_id: known.runtime_id,
             boot_id: known.boot_id,
+            boots: known.boots,
             registration: known.registration,
             membership: known.membership,
             highest: known.highest,
@@ -453,6 +457,7 @@ impl Controller {
             replica,
             runtime_id: self.runtime_id.clone(),
             boot_id: self.boot_id.clone(),
+            boots: self.boots.clone(),
             sessions,
             leases,
             key: self.key.clone(),

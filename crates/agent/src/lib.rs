@@ -14,6 +14,7 @@
 
 mod assignment;
 mod attempt;
+mod boots;
 mod clock;
 mod connection;
 pub mod control;

@@ -31,6 +31,7 @@ use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 use crate::{homes, leases, tokens};
 
+pub(crate) mod copies;
 pub(crate) mod load;
 pub(crate) mod record;
 
@@ -84,6 +85,8 @@ pub struct AgentConnected {
     pub runtime_id: String,
     /// See [`Agent::boot_id`].
     pub boot_id: String,
+    /// Boot ids under which its data folder was used, the current one first. Empty if its sessions run on other machines.
+    pub boots: Vec<String>,
     /// See [`Connection::address`].
     pub address: String,
     /// Properties of the process. They replace those of the agent if the connection leads.
@@ -117,7 +120,11 @@ pub(crate) fn register(txn: &mut Txn<'_>, op: &RegisterAgent) -> Applied {
         return Ok(Outcome::upserted(txn.put(EventKind::AgentRegistered, new), true));
     };
     // The caller may be a standby, a copy of the machine, or a thief of the token.
-    if !by_operator && old.leading().is_some() {
+    let is_copy = old
+        .copies
+        .iter()
+        .any(|copy| Some(&copy.boot) == op.capabilities.machine.as_ref());
+    if !by_operator && (old.leading().is_some() || is_copy) {
         return Ok(old.into());
     }
     let mut agent = describe(
@@ -179,6 +186,8 @@ fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
         runtime_id: String::new(),
         protocol: 0,
         boot_id: String::new(),
+        admitted_boot: None,
+        copies: Vec::new(),
         offline_reason: "has never connected".to_owned(),
         offline_since: txn.now(),
         is_lost: true,
@@ -321,6 +330,7 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
     let mut agent = find(txn, &op.agent)?;
     check_newest(&agent, op)?;
     check_token(txn, op)?;
+    copies::admit(txn, &mut agent, op)?;
     // The connection could not lead, and standbys would notice that only one after another.
     leases::check_not_frozen(txn)?;
     check_replica_naming(txn, &agent, op)?;
@@ -350,6 +360,7 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
         stale_ms: op.stale_ms,
         token: op.token.clone(),
         address: op.address.clone(),
+        boot: op.boots.first().cloned(),
         optional: ConnectionFields::default(),
     };
     let was_online = agent.is_online();

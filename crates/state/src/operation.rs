@@ -30,6 +30,7 @@ use crate::{
     templates, tokens, users,
 };
 
+pub use crate::agents::copies::RefuseCopy;
 pub use crate::agents::{AgentConnected, RegisterAgent};
 pub use crate::cluster::browser_access::FinishOrder;
 pub use crate::cluster::{AuditedRequest, InitCluster};
@@ -471,6 +472,8 @@ pub enum Operation {
     RenewLogin(Box<RenewLogin>),
     /// Makes the current expiry of a login final.
     EndRenewal(TokenId),
+    /// Records that a copy of an agent's machine has tried to connect.
+    RefuseCopy(RefuseCopy),
 }
 
 impl Operation {
@@ -532,6 +535,7 @@ impl Operation {
                 scheduling,
                 deadline_ms,
             } => agents::set_scheduling(txn, id, *scheduling, *deadline_ms),
+            Self::RefuseCopy(op) => agents::copies::refuse(txn, op),
             Self::AgentConnected(op) => agents::connected(txn, op),
             Self::AgentDisconnected {
                 agent,
@@ -792,6 +796,7 @@ impl Operation {
             | Self::LinkAccounts(_)
             | Self::SignOut(_)
             | Self::EndRenewal(_)
+            | Self::RefuseCopy(_)
             | Self::DeleteProvider { .. }
             | Self::SetLeasePrefix { .. }
             | Self::DeleteLeasePrefix { .. } => FIRST_LEVEL,

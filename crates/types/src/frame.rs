@@ -26,6 +26,8 @@ pub use report::{
 
 /// Version of the protocol that this crate implements.
 pub const PROTOCOL: u32 = 3;
+/// Maximum length of [`Hello::boots`]. A refused copy is forgotten after as many boots without reaching a node.
+pub const MAX_BOOTS: usize = 16;
 /// Maximum size of a frame in bytes, in both directions.
 pub const MAX_FRAME: usize = 1 << 20;
 /// WebSocket close code: a newer connection of the same replica replaced this one. The agent must not reconnect.
@@ -179,6 +181,10 @@ pub struct Hello {
     /// Boot id of the kernel that ends the agent's exclusive sessions. Empty if the agent cannot run such sessions.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub boot_id: String,
+    /// Boot ids of the kernels under which its data folder was used, the current one first; at most [`MAX_BOOTS`]. They tell a machine
+    /// from its copy. Empty if the sessions run on other machines than the agent.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub boots: Vec<String>,
     /// All sessions of the agent. The control plane starts missing sessions again and stops unknown ones.
     #[serde(default)]
     pub sessions: Vec<SessionReport>,

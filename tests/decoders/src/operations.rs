@@ -154,6 +154,7 @@ fn requests() -> Vec<Request> {
         stale_ms: 4_000,
         runtime_id: "r".to_owned(),
         boot_id: "b".to_owned(),
+        boots: Vec::new(),
         address: String::new(),
         registration: None,
         holds: None,

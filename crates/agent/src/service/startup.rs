@@ -15,6 +15,7 @@ use tokio_util::task::TaskTracker;
 
 use super::connect::registration;
 use super::{AgentService, INITIAL_BACKOFF, MAX_BACKOFF, TAKEOVER_TIMEOUT};
+use crate::boots;
 use crate::control::membership::cluster_file;
 use crate::control::{ClusterIdentity, Controller, InitialState};
 use crate::error::Error;
@@ -71,6 +72,7 @@ impl AgentService {
             replica,
             runtime_id: runtime.runtime_id().to_owned(),
             boot_id: runtime.deadlines().map(Deadlines::boot_id).unwrap_or_default(),
+            boots: record_boot(&options, &*runtime).await,
             registration: Some(Box::new(registration(&options, &*runtime))),
             membership,
             highest: recovered.highest,
@@ -159,6 +161,15 @@ fn spawn_host_lease(
         deadlines,
         ended.clone(),
     ))
+}
+
+/// Returns no boots for Kubernetes and for a remote engine. Their replicas find the same sessions from any machine.
+async fn record_boot(options: &Options, runtime: &dyn Runtime) -> Vec<String> {
+    if !runtime.is_local() {
+        return Vec::new();
+    }
+    let data = options.data.clone();
+    run_blocking(move || boots::record(&data)).await
 }
 
 /// Returns the cluster that the data folder belongs to, or `None` if the agent has never connected.

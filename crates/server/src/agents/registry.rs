@@ -11,6 +11,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use regent_types::frame::{DiskReport, StreamOpenFrame};
 use regent_types::{AgentId, Epoch};
+use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, mpsc, watch};
 
 use super::disk_gauges::DiskGauges;
@@ -55,10 +56,20 @@ struct ConnectionWaker {
     state_changed: Notify,
     close: watch::Sender<Option<String>>,
     probe: Notify,
-    /// Number of messages received from the agent.
-    received: watch::Sender<u64>,
+    /// Notifies pending probes, at each message from the agent.
+    received: watch::Sender<ProbeResult>,
     /// Last report of the disk. Only a leading replica has one.
     disk: Mutex<Option<(DiskReport, DiskGauges)>>,
+}
+
+/// Result of a ping over the connection of an agent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum ProbeResult {
+    /// Nothing has arrived in time, or the connection is gone.
+    Silent,
+    Answered,
+    /// The node reads no frames of this connection at the moment, so the agent may well be alive.
+    Unread,
 }
 
 /// Reason why a connection was woken.
@@ -112,7 +123,7 @@ impl ConnectionRegistry {
             state_changed: Notify::new(),
             close,
             probe: Notify::new(),
-            received: watch::Sender::new(0),
+            received: watch::Sender::new(ProbeResult::Silent),
             disk: Mutex::default(),
         });
         connections
@@ -186,20 +197,21 @@ impl ConnectionRegistry {
         waker.streams.try_send(request).ok().map(|()| true)
     }
 
-    /// Pings the agent over this connection. Returns whether it sent anything within `timeout`.
-    pub(crate) async fn is_alive(&self, agent: &AgentId, epoch: Epoch, timeout: Duration) -> bool {
+    /// Pings the agent over this connection, and waits for any message from it.
+    pub(crate) async fn probe(&self, agent: &AgentId, epoch: Epoch, timeout: Duration) -> ProbeResult {
         let mut received = {
             let Some(waker) = self.find(agent, epoch) else {
-                return false;
+                return ProbeResult::Silent;
             };
+            let received = waker.received.subscribe();
             waker.probe.notify_one();
-            waker.received.subscribe()
+            received
         };
         // The inner error means that the connection has closed.
-        matches!(
-            tokio::time::timeout(timeout, received.changed()).await,
-            Ok(Ok(()))
-        )
+        match tokio::time::timeout(timeout, received.changed()).await {
+            Ok(Ok(())) => *received.borrow(),
+            Ok(Err(_)) | Err(_) => ProbeResult::Silent,
+        }
     }
 
     /// Closes all connections, so that their agents connect to another node. Returns the number of connections
@@ -229,11 +241,9 @@ impl ConnectionGuard {
         self.waker.epoch.store(epoch.0, Ordering::Release);
     }
 
-    /// Records that the agent sent something, which answers a pending probe.
-    pub(crate) fn record_activity(&self) {
-        self.waker
-            .received
-            .send_modify(|count| *count = count.wrapping_add(1));
+    /// Answers the pending probes.
+    pub(crate) fn answer_probes(&self, result: ProbeResult) {
+        self.waker.received.send_replace(result);
     }
 
     /// Keeps a report of the agent's disk until the connection ends.
@@ -302,19 +312,23 @@ mod tests {
         let agent = AgentId::new("a").unwrap();
         let (guard, _) = registry.register(&agent).unwrap();
         guard.set_joined(Epoch(7), false);
-        guard.record_activity();
-        assert!(
-            !registry.is_alive(&agent, Epoch(7), TIMEOUT).await,
+        guard.answer_probes(ProbeResult::Answered);
+        assert_eq!(
+            registry.probe(&agent, Epoch(7), TIMEOUT).await,
+            ProbeResult::Silent,
             "a frame from before the probe does not count"
         );
         assert!(matches!(guard.woken().await, WakeReason::Probe));
         let answer = async {
             assert!(matches!(guard.woken().await, WakeReason::Probe));
-            guard.record_activity();
+            guard.answer_probes(ProbeResult::Answered);
         };
-        let (alive, ()) = tokio::join!(registry.is_alive(&agent, Epoch(7), TIMEOUT), answer);
-        assert!(alive);
-        assert!(!registry.is_alive(&agent, Epoch(6), TIMEOUT).await);
+        let (result, ()) = tokio::join!(registry.probe(&agent, Epoch(7), TIMEOUT), answer);
+        assert_eq!(result, ProbeResult::Answered);
+        assert_eq!(
+            registry.probe(&agent, Epoch(6), TIMEOUT).await,
+            ProbeResult::Silent
+        );
     }
 
     #[test]

@@ -22,8 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use regent_state::{Rejection, State};
 use regent_types::frame::{
-    AgentFrame, CLOSE_SUPERSEDED, Empty, Envelope, FrameError, Hello, Members, PROTOCOL, Reason, ServerFrame,
-    Welcome,
+    AgentFrame, CLOSE_SUPERSEDED, Empty, Envelope, FrameError, Hello, MAX_BOOTS, Members, PROTOCOL, Reason,
+    ServerFrame, Welcome,
 };
 use regent_types::{CommandId, Epoch, FencingToken, LeaseName, ReplicaName, Revision, Time, stream};
 
@@ -341,6 +341,7 @@ impl Connection {
             protocol: PROTOCOL,
             first: None,
         };
+        let cut_id = |id: &str| -> String { id.chars().take(MAX_RUNTIME_ID).collect() };
         let own = self.own_lease();
         let holds = hello.leases.iter().find(|lease| lease.name == own);
         if let Some(holds) = holds {
@@ -351,7 +352,8 @@ impl Connection {
             protocol: PROTOCOL,
             stale_ms: self.params.stale_ms,
             runtime_id: hello.runtime_id,
-            boot_id: hello.boot_id.chars().take(MAX_RUNTIME_ID).collect(),
+            boot_id: cut_id(&hello.boot_id),
+            boots: hello.boots.iter().take(MAX_BOOTS).map(|id| cut_id(id)).collect(),
             registration,
             key: hello.key,
             holds: holds.map(|lease| lease.token),
@@ -371,6 +373,7 @@ impl Connection {
             stale_ms: self.params.stale_ms.max(V2_STALE_MS),
             runtime_id: String::new(),
             boot_id: String::new(),
+            boots: Vec::new(),
             sessions: None,
             registration: None,
             key: None,

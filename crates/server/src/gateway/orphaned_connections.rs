@@ -129,6 +129,7 @@ mod tests {
                 stale_ms: 4_000,
                 runtime_id: String::new(),
                 boot_id: String::new(),
+                boots: Vec::new(),
                 address: String::new(),
                 registration: None,
                 holds: None,

@@ -29,7 +29,7 @@ use tracing::field::display;
 use super::connection::{Connection, ConnectionParams, Effect, JoinResult};
 use super::duplicate_agents;
 use super::report_queues::ReportSubject;
-use crate::agents::registry::{ConnectionGuard, StreamRequests, WakeReason};
+use crate::agents::registry::{ConnectionGuard, ProbeResult, StreamRequests, WakeReason};
 use crate::app::AppState;
 use crate::cluster::wall_now;
 use crate::leases::keepalive::KeepaliveError;
@@ -183,8 +183,8 @@ impl ConnectionDriver {
                         self.connection.disconnect_agent(&reason, wall_now());
                     }
                     // Reading is paused, usually because too many reports of this agent are in flight. Its answer
-                    // to a ping would not be read, so it counts as alive.
-                    WakeReason::Probe if !self.connection.wants_frames() => guard.record_activity(),
+                    // to a ping would not be read.
+                    WakeReason::Probe if !self.connection.wants_frames() => guard.answer_probes(ProbeResult::Unread),
                     WakeReason::Probe => self.connection.on_probe(wall_now()),
                 },
                 Some(done) = self.work.next(), if !self.work.is_empty() => {
@@ -481,7 +481,7 @@ async fn next_message(
 ) -> Option<Result<Message, axum::Error>> {
     let message = stream.next().await;
     if matches!(&message, Some(Ok(message)) if !matches!(message, Message::Close(_))) {
-        guard.record_activity();
+        guard.answer_probes(ProbeResult::Answered);
     }
     message
 }

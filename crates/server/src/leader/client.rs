@@ -18,6 +18,8 @@ use super::node_info::NodeInfo;
 use super::peer_service::{AGENT_PROBE_TIMEOUT, RequestHandler};
 use super::protocol::{LeaderResponse, NodeRequest, decode, encode};
 
+use crate::agents::registry::ProbeResult;
+
 /// Timeout for a request to the leader, retries included.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before a failed request is retried.
@@ -160,12 +162,15 @@ impl LeaderClient {
         }
     }
 
-    /// Returns whether the agent behind a connection answers a ping of `node`, which holds the connection.
-    pub(crate) async fn is_agent_alive(&self, node: NodeId, agent: AgentId, epoch: Epoch) -> bool {
+    /// Lets `node`, which holds a connection, ping its agent.
+    pub(crate) async fn probe_agent(&self, node: NodeId, agent: AgentId, epoch: Epoch) -> ProbeResult {
         let deadline = Instant::now() + AGENT_PROBE_TIMEOUT + CALL_MARGIN;
         let request = NodeRequest::ProbeAgent(agent, epoch);
         let response = self.call_node(node, &request, deadline).await;
-        matches!(response, Ok(Some(LeaderResponse::Alive(true))))
+        let Ok(Some(LeaderResponse::Probed(result))) = response else {
+            return ProbeResult::Silent;
+        };
+        result
     }
 
     /// Asks `node`, which holds the connection of an agent, to request a stream from the agent.

@@ -91,8 +91,8 @@ impl RequestHandler {
                 Ok(LeaderResponse::NodeInfo(info.to_json()))
             }
             NodeRequest::ProbeAgent(agent, epoch) => {
-                let is_alive = self.registry.is_alive(&agent, epoch, AGENT_PROBE_TIMEOUT).await;
-                Ok(LeaderResponse::Alive(is_alive))
+                let result = self.registry.probe(&agent, epoch, AGENT_PROBE_TIMEOUT).await;
+                Ok(LeaderResponse::Probed(result))
             }
             NodeRequest::AgentDisks(agents) => {
                 let disks = agents.into_iter().filter_map(|(agent, epoch)| {

@@ -10,6 +10,8 @@ use regent_types::{AgentId, Epoch, FencingToken, LeaseName, NodeId, SessionName}
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::agents::registry::ProbeResult;
+
 /// Version of the message encoding.
 const VERSION: u8 = 1;
 
@@ -60,7 +62,7 @@ pub(super) enum LeaderResponse {
     /// A [`NodeInfo`](crate::leader::node_info::NodeInfo) as JSON.
     NodeInfo(String),
     /// Whether the agent answered the ping.
-    Alive(bool),
+    Probed(ProbeResult),
     /// The agent of the connection does not support the request.
     Unsupported,
     /// Free bytes and size of each disk that is known.
@@ -123,6 +125,9 @@ mod tests {
     fn positions_of_variants_are_stable() {
         let probe = NodeRequest::ProbeAgent(AgentId::new("a").unwrap(), Epoch(7));
         assert_eq!(encode(&probe)[..], [VERSION, 10, 1, b'a', 7]);
-        assert_eq!(encode(&LeaderResponse::Alive(true))[..], [VERSION, 5, 1]);
+        assert_eq!(
+            encode(&LeaderResponse::Probed(ProbeResult::Answered))[..],
+            [VERSION, 5, 1]
+        );
     }
 }

@@ -138,6 +138,9 @@ codes! {
         "give a node on another machine a `--home-store`, or use a bucket";
     MirrorsMissing, "mirrors_missing", "cluster", Error, MAINTENANCE,
         "switch off no machine, and check that stores on two machines are online and have room";
+    AgentCopied, "agent_copied", "agent", Error, NONE,
+        "run `regent leave` on the copy, or switch it off; to keep the copy instead, with its older files, switch the other \
+         machine off, and restart the copy with a new token from `regent agent token {id}`";
     AgentOffline, "agent_offline", "agent", Error, RESTART,
         "start the agent or repair its network; if its machine is lost, run `regent agent lost {id}` and then `regent agent \
          delete {id}`; if it is empty and off on purpose, run `regent agent cordon {id}`";

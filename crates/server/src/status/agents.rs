@@ -10,12 +10,15 @@ use crate::problems::{Finding, MAX_FINDINGS, ProblemCode, Readers};
 const MAX_NAMED: usize = 10;
 /// Remaining lifetime in milliseconds below which a token is a problem. Short-lived ones get a quarter of their lifetime.
 const EXPIRY_NOTICE_MS: u64 = 14 * 24 * 3_600_000;
+/// Time after its last attempt for which a copy is a problem, in milliseconds. A running one tries at least every 5 s.
+const COPY_NOTICE_MS: u64 = 30_000;
 
 type Check<'a> = &'a dyn Fn(&State, &Agent) -> Option<Finding>;
 
 /// `now` is cluster time.
 pub(super) fn find(state: &State, now: u64) -> Vec<Finding> {
-    let checks: [Check<'_>; 6] = [
+    let checks: [Check<'_>; 7] = [
+        &|_, agent| copied(agent, now),
         &offline,
         &|_, agent| without_leader(agent),
         &unhealthy,
@@ -39,6 +42,28 @@ pub(super) fn find(state: &State, now: u64) -> Vec<Finding> {
         found.push(Finding::of_cluster(ProblemCode::ReplacementsPaused, message));
     }
     found
+}
+
+fn copied(agent: &Agent, now: u64) -> Option<Finding> {
+    let running = agent
+        .copies
+        .iter()
+        .filter(|copy| now < copy.seen_at.0 + COPY_NOTICE_MS);
+    let mut addresses: Vec<_> = running.map(|copy| copy.address.as_str()).collect();
+    if addresses.is_empty() {
+        return None;
+    }
+    addresses.sort_unstable();
+    addresses.dedup();
+    let mut message = format!(
+        "a copy of the machine of agent {} is refused at {}",
+        agent.id,
+        addresses.join(", ")
+    );
+    if let Some(connection) = agent.leading() {
+        message = format!("{message}; the sessions run at {}", connection.address);
+    }
+    Some(Finding::new(ProblemCode::AgentCopied, &agent.id, message))
 }
 
 fn offline(state: &State, agent: &Agent) -> Option<Finding> {

@@ -53,6 +53,10 @@ pub struct Agent {
     pub protocol: u32,
     /// Identifies the boot and the data folder with which it last led. Empty if it cannot run exclusive sessions.
     pub boot_id: String,
+    /// Last [`Connection::boot`] that was accepted.
+    pub admitted_boot: Option<String>,
+    /// Copies of its machine, the one that was seen last first.
+    pub copies: Vec<RefusedCopy>,
     /// Why it is offline, for users.
     pub offline_reason: String,
     /// Time at which its last connection closed; before the first one, the time of the registration.
@@ -194,6 +198,9 @@ impl Correct for Agent {
         for connection in self.connections.values_mut() {
             connection.connected_at.correct(correction);
         }
+        for copy in &mut self.copies {
+            copy.seen_at.correct(correction);
+        }
         self.offline_since.correct(correction);
         self.created_at.correct(correction);
         self.updated_at.correct(correction);
@@ -271,6 +278,8 @@ pub struct Connection {
     pub token: TokenId,
     /// IP address of the process, as its node sees it. Empty if unknown.
     pub address: String,
+    /// Boot id of the kernel of the process. `None` if its sessions run on other machines.
+    pub boot: Option<String>,
     /// Optional fields.
     pub optional: ConnectionFields,
 }
@@ -278,6 +287,19 @@ pub struct Connection {
 optional_fields! {
     /// Optional fields of [`Connection`].
     ConnectionFields {}
+}
+
+/// A boot that has tried to connect while another boot of the agent answered.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RefusedCopy {
+    /// Boot id of its kernel.
+    pub boot: String,
+    /// API token for which the refusal holds.
+    pub token: TokenId,
+    /// IP address of its last attempt.
+    pub address: String,
+    /// Time of that attempt.
+    pub seen_at: Timestamp,
 }
 
 /// Maximum of the resources that sessions may use on an agent. `None` means unlimited.

@@ -130,6 +130,7 @@ finish-order 7
 default-quota sessions=2 cpu=1000 memory=1Gi
 renew-login t2
 end-renewal t2
+refuse-copy dev3 boots=b,a
 ";
 
 /// Returns the name of the operation. The compiler enforces that new operations are added here.
@@ -183,6 +184,7 @@ fn name(request: &Request) -> &'static str {
         Op::GiveUpStore(_) => "GiveUpStore",
         Op::AgentShuttingDown(..) => "AgentShuttingDown",
         Op::RecoverAdmin(..) => "RecoverAdmin",
+        Op::RefuseCopy(_) => "RefuseCopy",
         Op::Prune => "Prune",
         Op::Campaign(_) => "Campaign",
         Op::Withdraw { .. } => "Withdraw",
@@ -240,7 +242,7 @@ fn name(request: &Request) -> &'static str {
 }
 
 /// Number of operations in [`name`].
-const VARIANTS: usize = 100;
+const VARIANTS: usize = 101;
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {

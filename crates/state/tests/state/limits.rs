@@ -195,6 +195,7 @@ fn connect(state: &mut State, sessions: impl Iterator<Item = String>) {
         stale_ms: 4_000,
         runtime_id: String::new(),
         boot_id: String::new(),
+        boots: Vec::new(),
         address: String::new(),
         registration: None,
         holds: None,

@@ -58,6 +58,7 @@ fn connect(state: &mut State, at: u64, replica: &str) -> Applied {
         token: TokenId::new("fresh").unwrap(),
         runtime_id: String::new(),
         boot_id: String::new(),
+        boots: Vec::new(),
         address: String::new(),
         registration: None,
         holds: None,

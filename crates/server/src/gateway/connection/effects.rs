@@ -33,10 +33,6 @@ pub(in crate::gateway) struct ConnectionParams {
 
 /// Action for `socket` to execute.
 #[derive(Debug)]
-#[expect(
-    clippy::large_enum_variant,
-    reason = "most effects are reports, and none is stored"
-)]
 pub(in crate::gateway) enum Effect {
     /// Propose `AgentConnected`, then call [`Connection::on_join_result`](super::Connection::on_join_result).
     Join(JoinRequest),
@@ -93,6 +89,7 @@ pub(in crate::gateway) struct JoinRequest {
     pub(in crate::gateway) stale_ms: u64,
     pub(in crate::gateway) runtime_id: String,
     pub(in crate::gateway) boot_id: String,
+    pub(in crate::gateway) boots: Vec<String>,
     /// Sessions on the agent, or `None` if its protocol does not report them.
     pub(in crate::gateway) sessions: Option<Vec<ReportedSession>>,
     /// Token of the agent's own lease, if the replica claims to hold it.
@@ -124,6 +121,7 @@ impl JoinRequest {
             stale_ms: self.stale_ms,
             runtime_id: self.runtime_id,
             boot_id: self.boot_id,
+            boots: self.boots,
             registration: self.registration,
             holds: self.holds,
             at,

@@ -845,6 +845,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 stale_ms: step.number("stale").unwrap_or(4_000),
                 runtime_id: step.raw("runtime").unwrap_or_default().to_owned(),
                 boot_id: step.raw("boot").unwrap_or_default().to_owned(),
+                boots: boots(step),
                 address: String::new(),
                 registration: None,
                 holds: match step.raw("holds") {
@@ -1101,6 +1102,15 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             )
         }
         "move" => (Operation::MoveSession(action()), true),
+        "refuse-copy" => {
+            let op = regent_state::operation::RefuseCopy {
+                agent: agent(step.arg(0)),
+                token: token(&format!("agent-{}", step.arg(0))),
+                address: "192.0.2.4".to_owned(),
+                boots: boots(step),
+            };
+            (Operation::RefuseCopy(op), true)
+        }
         "shutting-down" => {
             let agent = agent(step.arg(0));
             (Operation::AgentShuttingDown(agent.clone(), leading(&agent)), true)
@@ -1624,4 +1634,9 @@ fn reported_session(text: &str) -> ReportedSession {
         replacement_reason: String::new(),
         optional: ReportFields::default(),
     }
+}
+
+fn boots(step: &Step<'_>) -> Vec<String> {
+    let list = step.raw("boots").unwrap_or_default();
+    list.split_terminator(',').map(str::to_owned).collect()
 }

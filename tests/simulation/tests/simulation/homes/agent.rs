@@ -96,6 +96,7 @@ impl Agent {
             stale_ms: 30_000,
             runtime_id: String::new(),
             boot_id: String::new(),
+            boots: Vec::new(),
             address: String::new(),
             registration: None,
             holds: None,
