@@ -287,6 +287,9 @@ pub struct Agent {
     pub connected_at: Option<Time>,
     /// Connected replicas.
     pub replicas: Vec<AgentReplica>,
+    /// Boot ids of the copies of its machine that the cluster refuses; absent if there is none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub refused_boots: Vec<String>,
 }
 
 /// A connected replica of an agent.
@@ -304,6 +307,9 @@ pub struct AgentReplica {
     pub token_id: TokenId,
     /// IP address from which it has connected.
     pub address: String,
+    /// Boot id of its kernel; absent if its sessions run on other machines.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_id: Option<String>,
 }
 
 /// Response to `GET /agents`.

@@ -157,6 +157,9 @@ pub struct Member {
     /// Software version; absent if the node did not report it recently.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
+    /// Boot id of its kernel; absent if the node did not report it recently.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_id: Option<String>,
     /// Free bytes on the disk of the data directory; absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_free: Option<u64>,

@@ -9,8 +9,10 @@ use anyhow::{Context as _, ensure};
 use regent_client::Client;
 use regent_types::agent::AgentStatus;
 use regent_types::duration::HumanDuration;
+use regent_types::keys::RootLogin;
 use regent_types::{AgentId, Code, NodeId};
 
+use super::identity::{self, Identity};
 use super::join::is_valid;
 use super::layout::Layout;
 use super::plan::{Goal, Plan};
@@ -22,7 +24,8 @@ const HELP: &str = "\
 Sessions that move start again: their files stay, but unsaved work in their programs is lost.
 The command deletes no data, and can be repeated. To keep three nodes, add the new machine first.
 
-On a machine without a node, it needs the API token of an operator in REGENT_TOKEN.";
+On a copy of a machine, such as a cloned virtual machine, it changes nothing in the cluster.
+On another machine without a node, it needs the API token of an operator in REGENT_TOKEN.";
 
 /// Time that the others get to take a removed node out of their quorum.
 const REMOVAL_TIMEOUT: Duration = Duration::from_mins(1);
@@ -49,6 +52,7 @@ pub(crate) struct LeaveArgs {
 pub(crate) async fn run(args: LeaveArgs) -> anyhow::Result<()> {
     let layout = Layout::open(args.dir.as_deref())?;
     let has_node = layout.node_file().exists();
+    let mut identity = Identity::Original;
     if args.force {
         systemd::stop(&layout).await?;
         let lock = std::fs::File::open(layout.node_data.file("lock"));
@@ -59,13 +63,13 @@ pub(crate) async fn run(args: LeaveArgs) -> anyhow::Result<()> {
         // Otherwise a repeated `join` would give an empty log the identity of this one.
         Plan::delete(&layout)?;
     } else {
-        match (layout.node_id()?, layout.agent_id()?) {
+        identity = match (layout.node_id()?, layout.agent_id()?) {
             (Some(node), agent) => leave_with_node(&layout, node, agent.as_ref(), args.deadline).await?,
             (None, Some(agent)) => leave_as_agent(&layout, &agent, args.deadline).await?,
             (None, None) => {
                 anyhow::bail!("this machine has no settings of a cluster; --force sets remaining data aside")
             }
-        }
+        };
         systemd::stop(&layout).await?;
     }
 
@@ -75,6 +79,11 @@ pub(crate) async fn run(args: LeaveArgs) -> anyhow::Result<()> {
             std::fs::rename(&file, &former).with_context(|| format!("cannot rename {}", file.display()))?;
             output::note(&format!("kept the settings as {}", former.display()));
         }
+    }
+    if identity == Identity::Copy {
+        // The original still uses these tokens.
+        layout.delete_agent_token()?;
+        regent_linux::files::remove_synced(&layout.node_data.file(RootLogin::FILE))?;
     }
     if !args.force {
         layout.store.set_aside()?;
@@ -88,28 +97,51 @@ pub(crate) async fn run(args: LeaveArgs) -> anyhow::Result<()> {
             "This machine is free to join or restore a cluster. Its former cluster was not told.",
         )?);
     }
-    output::line("This machine has left its cluster.")?;
+    output::line(match identity {
+        Identity::Original => "This machine has left its cluster.",
+        Identity::Copy => {
+            "This machine was a copy of another one, and is now free to join. The cluster and the original are unchanged.\n\
+             The folders former-* have copies of the original's files and keys; delete them if you do not need them."
+        }
+    })?;
     if has_node {
         output::line(ROTATION_ADVICE)?;
     }
     Ok(())
 }
 
+/// Removes the node and the agent from the cluster, unless this machine is a copy.
 async fn leave_with_node(
     layout: &Layout,
     node: NodeId,
     agent: Option<&AgentId>,
     deadline: HumanDuration,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Identity> {
     const ADVICE: &str = "cannot ask the cluster; if it is gone, or has removed this machine, use --force";
     let client = cluster_client::connect_as_root(&layout.node_data.path).context(ADVICE)?;
     let was_interrupted = Plan::load(layout)?.is_some_and(|plan| plan.goal == Goal::Leave);
     let cluster = match client.cluster().await {
         Err(error) if was_interrupted && error.code() == Some(Code::Unauthenticated) => {
-            return wait_for_exit(&client).await;
+            wait_for_exit(&client).await?;
+            return Ok(Identity::Original);
         }
-        cluster => cluster.context(ADVICE)?,
+        // On an old copy, the login of root has expired, but the token of the agent has not.
+        Err(error) => {
+            if let Ok(as_agent) = layout.connect_as_agent()
+                && matches!(
+                    identity::check(&as_agent, Some(node), agent).await,
+                    Ok(Identity::Copy)
+                )
+            {
+                return Ok(Identity::Copy);
+            }
+            return Err(error).context(ADVICE);
+        }
+        Ok(cluster) => cluster,
     };
+    if identity::check(&client, Some(node), agent).await? == Identity::Copy {
+        return Ok(Identity::Copy);
+    }
     // The cluster checks this again, but only after the sessions have moved.
     let others: Vec<_> = cluster
         .members
@@ -138,7 +170,8 @@ async fn leave_with_node(
     output::note("moving the saves to the other stores");
     Plan::new(Goal::Leave).store(layout)?;
     commands::cluster::remove(&client, node).await?;
-    wait_for_exit(&client).await
+    wait_for_exit(&client).await?;
+    Ok(Identity::Original)
 }
 
 /// Waits until the removed node has stopped by itself. Until then, the others may need its vote to complete the removal.
@@ -153,14 +186,26 @@ async fn wait_for_exit(client: &Client) -> anyhow::Result<()> {
     result.context("the cluster has not completed the removal; see `regent cluster status` on another node, and repeat this command")
 }
 
-async fn leave_as_agent(layout: &Layout, agent: &AgentId, deadline: HumanDuration) -> anyhow::Result<()> {
+/// Removes the agent from the cluster, unless this machine is a copy.
+async fn leave_as_agent(
+    layout: &Layout,
+    agent: &AgentId,
+    deadline: HumanDuration,
+) -> anyhow::Result<Identity> {
     let own = layout.connect_as_agent()?;
     let token = layout.agent_token().unwrap_or_default();
     if !is_valid(&own, &token)
         .await
         .context("cannot ask the cluster; if it is gone, use --force")?
     {
-        return Ok(());
+        output::note(&format!(
+            "the cluster no longer accepts the token of this machine. If `regent agent list` still shows {agent}, none of its \
+             homes has moved"
+        ));
+        return Ok(Identity::Original);
+    }
+    if identity::check(&own, None, Some(agent)).await? == Identity::Copy {
+        return Ok(Identity::Copy);
     }
     let Some(login) = cluster_client::api_token() else {
         anyhow::bail!(
@@ -168,7 +213,8 @@ async fn leave_as_agent(layout: &Layout, agent: &AgentId, deadline: HumanDuratio
              command\n  regent agent drain {agent} --deadline {deadline} --wait\n  regent agent delete {agent}"
         );
     };
-    remove_agent(&own.with_token(&login)?, agent, deadline).await
+    remove_agent(&own.with_token(&login)?, agent, deadline).await?;
+    Ok(Identity::Original)
 }
 
 async fn remove_agent(client: &Client, id: &AgentId, deadline: HumanDuration) -> anyhow::Result<()> {

@@ -87,8 +87,8 @@ impl Layout {
 
     /// Returns the token of the current or former agent of this machine.
     pub(super) fn agent_token(&self) -> Option<String> {
-        // The agent's user owns the folder, and must not make root send another file to the cluster.
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        // The agent's user owns the folder, and must not make root send another file to the cluster, or wait for a pipe.
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = rustix::fs::open(self.agent_settings.file(AGENT_TOKEN), flags, Mode::empty()).ok()?;
         Some(std::io::read_to_string(File::from(file)).ok()?.trim().to_owned())
     }
@@ -99,6 +99,10 @@ impl Layout {
             self.agent_data.write(AGENT_TOKEN, &token)?;
         }
         self.agent_data.set_aside()?;
+        self.delete_agent_token()
+    }
+
+    pub(super) fn delete_agent_token(&self) -> anyhow::Result<()> {
         regent_linux::files::remove_synced(&self.agent_settings.file(AGENT_TOKEN))?;
         Ok(())
     }

@@ -438,6 +438,7 @@ pub(super) fn view(record: &record::Agent, state: &regent_state::State) -> api::
         disk_free: None,
         disk_total: None,
         connected_at: leading.map(|connection| connection.connected_at.into()),
+        refused_boots: record.copies.iter().map(|copy| copy.boot.clone()).collect(),
         replicas: record
             .connections
             .iter()
@@ -446,6 +447,7 @@ pub(super) fn view(record: &record::Agent, state: &regent_state::State) -> api::
                 node: connection.node,
                 token_id: connection.token.clone(),
                 address: connection.address.clone(),
+                boot_id: connection.boot.clone(),
                 leader: record.leader.as_ref().is_some_and(|(leader, _)| leader == name),
             })
             .collect(),

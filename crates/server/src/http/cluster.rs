@@ -180,6 +180,10 @@ fn describe(app: &AppState, view: &View, problems: Vec<ClusterProblem>) -> Clust
                 since: view.state.member(&member.id).map(|known| known.since.into()),
                 disk_free: info.as_ref().and_then(|info| info.disk_free),
                 disk_total: info.as_ref().and_then(|info| info.disk_total),
+                boot_id: info
+                    .as_ref()
+                    .map(|info| info.machine.clone())
+                    .filter(|id| !id.is_empty()),
                 version: info.map(|info| info.version),
                 http: member.http,
                 peer: member.peer,

@@ -1,0 +1,137 @@
+//! Tells a machine of the cluster from a copy of it. Their files are equal, so this compares the boot ids of their kernels.
+//!
+//! Invariant: a machine counts as the original only while the cluster sees its node under its own boot id, or its
+//! agent if it has no node.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail};
+use futures::future::join_all;
+use regent_client::Client;
+use regent_types::{AgentId, Code, NodeId};
+use tokio::time::{Instant, sleep};
+
+use crate::output;
+
+/// Time for which the cluster can still name the former boot after a power cut. Exceeds the default timeout of heartbeats.
+const FORMER_BOOT_TIMEOUT: Duration = Duration::from_secs(40);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Identity {
+    Original,
+    Copy,
+}
+
+/// Machine on which the cluster sees a service.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Place {
+    Here,
+    /// Under another boot, which can be that of this machine before a power cut.
+    Elsewhere,
+    /// The service answers from another machine, or the cluster has recorded this one as a copy.
+    SurelyElsewhere,
+    Nowhere,
+}
+
+/// Asks the cluster whether this machine is the one with this node and this agent. Fails if it cannot tell.
+pub(super) async fn check(
+    client: &Client,
+    node: Option<NodeId>,
+    agent: Option<&AgentId>,
+) -> anyhow::Result<Identity> {
+    let boot = boot_id()?;
+    let has_node = node.is_some();
+    let deadline = Instant::now() + FORMER_BOOT_TIMEOUT;
+    let mut is_announced = false;
+    let places = loop {
+        let node = place_of_node(client, node, &boot).await;
+        let agent = place_of_agent(client, agent, &boot).await?;
+        match (node, agent) {
+            (Place::Here, Place::Here | Place::Nowhere) => return Ok(Identity::Original),
+            (_, Place::Here) if !has_node => return Ok(Identity::Original),
+            (Place::SurelyElsewhere, other) | (other, Place::SurelyElsewhere) if other != Place::Here => {
+                return Ok(Identity::Copy);
+            }
+            places if Instant::now() >= deadline => break places,
+            _ => {}
+        }
+        if !std::mem::replace(&mut is_announced, true) {
+            output::note("waiting for the cluster to see the services of this machine");
+        }
+        sleep(POLL_INTERVAL).await;
+    };
+
+    if matches!(places, (Place::Nowhere, Place::Nowhere | Place::Here)) {
+        bail!(
+            "the cluster misses a service of this machine, so it cannot tell the machine from a copy. Nothing was changed: start \
+             the services and repeat this command, or use --force"
+        );
+    }
+    if places.0 == Place::Here || places.1 == Place::Here {
+        bail!(
+            "the node and the agent run on different copies of this machine, and nothing was changed. Keep the machine with the \
+             node: drain and delete the agent, or follow `regent cluster status`. Then repeat this command"
+        );
+    }
+    Ok(Identity::Copy)
+}
+
+/// Asks all members, because the node on a copy would describe itself.
+async fn place_of_node(client: &Client, node: Option<NodeId>, boot: &str) -> Place {
+    let mut place = Place::Nowhere;
+    let Some(node) = node else {
+        return place;
+    };
+    let requests = (0..client.servers().len()).map(|server| async move {
+        client
+            .with_single_server(server)
+            .with_timeout(REQUEST_TIMEOUT)
+            .cluster()
+            .await
+    });
+    for cluster in join_all(requests).await.into_iter().flatten() {
+        let member = cluster
+            .members
+            .iter()
+            .find(|member| member.id == node && member.reachable);
+        match member.and_then(|member| member.boot_id.as_deref()) {
+            Some(seen) if seen != boot && cluster.node == node => return Place::SurelyElsewhere,
+            Some(seen) if seen != boot => return Place::Elsewhere,
+            Some(_) if cluster.node != node || cluster.leader.is_some() => place = Place::Here,
+            Some(_) | None => {}
+        }
+    }
+    place
+}
+
+async fn place_of_agent(client: &Client, agent: Option<&AgentId>, boot: &str) -> anyhow::Result<Place> {
+    let Some(id) = agent else {
+        return Ok(Place::Nowhere);
+    };
+    let agent = match client.agent(id).await {
+        Err(error) if error.code() == Some(Code::AgentNotFound) => return Ok(Place::Nowhere),
+        agent => agent
+            .context("cannot ask the cluster; if it is gone, or has removed this machine, use --force")?,
+    };
+    let boots: Vec<_> = agent
+        .replicas
+        .iter()
+        .filter_map(|replica| replica.boot_id.as_deref())
+        .collect();
+    Ok(if boots.contains(&boot) {
+        Place::Here
+    } else if agent.refused_boots.iter().any(|refused| refused == boot) {
+        Place::SurelyElsewhere
+    } else if boots.is_empty() {
+        Place::Nowhere
+    } else {
+        Place::Elsewhere
+    })
+}
+
+fn boot_id() -> anyhow::Result<String> {
+    let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
+    Ok(text.context("cannot read the boot id")?.trim().to_owned())
+}
