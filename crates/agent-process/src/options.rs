@@ -37,7 +37,7 @@ pub struct ProcessOptions {
 pub struct SandboxOptions {
     /// Absolute paths that sessions can read in addition to the system's folders.
     pub shared: Vec<PathBuf>,
-    /// Files that sessions must not read, besides the data folder. Their whole folders are hidden.
+    /// Files and folders that sessions must not read, besides the data folder. The runtime does not open if sandboxes would see one.
     pub secrets: Vec<PathBuf>,
     /// Range of Unix user ids for sessions, one per Regent user. Used only by an agent that runs as root.
     pub users: UserIds,

@@ -204,8 +204,7 @@ async fn systemd_runs_a_node_and_an_agent() {
     assert_eq!(created["status"]["url"], url);
     assert!(read_page(&machine, &created).contains(name));
     assert_eq!(machine.json("agent get one")["isolation"], "sandbox");
-    let secrets =
-        "/etc/regent-agent/agent.token /.etc/regent-agent/agent.token /var/lib/regent-agent/fence.json";
+    let secrets = "/var/lib/regent-agent/agent.token /var/lib/regent-agent/fence.json";
     let inside = format!("regent session exec {name} -- sh -c 'whoami; cat {secrets} 2> /dev/null | wc -c'");
     assert_eq!(machine.sh(&inside), "admin\n0");
     let program = format!("cut -d ' ' -f 22 /proc/{}/stat", created["metadata"]["pid"]);

@@ -54,6 +54,4 @@ pub(crate) struct View {
     pub(super) link_targets: Vec<(PathBuf, PathBuf)>,
     /// Target and path of each symbolic link, such as `/bin` on most systems.
     pub(super) links: Vec<(PathBuf, PathBuf)>,
-    /// Folders below the mounts that are covered by empty ones.
-    pub(super) covered: Vec<PathBuf>,
 }

@@ -5,13 +5,13 @@
 //!
 //! A view is built in four steps:
 //!
-//! 1. When the agent starts, [`View::new`] lists the mounts, the secrets to cover, and the links that leave the view.
+//! 1. When the agent starts, [`View::new`] lists the mounts, and the links that leave the view.
 //! 2. For each sandbox, [`View::current`] checks the targets of those links again.
 //! 3. In the shim, [`mount`] turns the view into arguments of bwrap.
 //! 4. In process 1, [`View::seal`] keeps later mounts of the machine out.
 //!
-//! Invariant: no secret of the agent is visible, although sessions of an agent without
-//! root have that agent's user id.
+//! Invariant: no mount contains a secret of the agent. Sessions of an agent without root have that agent's user id, so modes protect
+//! nothing. Neither does a covering mount: it ends with its sandbox, while another one may still have a descriptor of the folder above.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -61,7 +61,7 @@ const MAX_HOPS: usize = 40;
 const DEFAULT_SHM_BYTES: u64 = 512 << 20;
 
 impl View {
-    /// Returns a view of the system and of `shared`. A secret can be a folder or a file; for a file, its whole folder is hidden.
+    /// Returns a view of the system and of `shared`. Fails if that would contain one of the secret files or folders.
     pub(crate) fn new(shared: &[PathBuf], secrets: &[PathBuf]) -> io::Result<Self> {
         let mut view = Self::default();
         let system = SYSTEM.into_iter().map(Path::new).filter(|path| path.exists());
@@ -71,11 +71,8 @@ impl View {
 
         view.never_linked = NEVER_LINKED.map(PathBuf::from).into();
         for secret in secrets {
-            view.hide(secret)?;
+            view.keep_out(secret)?;
         }
-        // Covering a folder also covers the folders in it.
-        view.covered.sort();
-        view.covered.dedup_by(|inner, outer| inner.starts_with(outer));
 
         view.find_links();
         Ok(view)
@@ -109,35 +106,30 @@ impl View {
         Ok(())
     }
 
-    /// Hides a secret folder, or the folder of a secret file. Call it after all mounts are known.
-    fn hide(&mut self, secret: &Path) -> io::Result<()> {
-        // A shared folder may appear later. That is safe only where no sandbox sees it.
-        let is_visible = self.mounts.iter().any(|(source, _)| secret.starts_with(source));
-        if !secret.exists() && !is_visible {
-            self.never_linked.push(secret.to_owned());
-            return Ok(());
+    /// Rejects a secret that overlaps a mount, and lets no link lead into its folder. Call it after all mounts are known.
+    fn keep_out(&mut self, secret: &Path) -> io::Result<()> {
+        // A shared folder may appear later. The agent has resolved the part of its path that exists.
+        let secret = if secret.exists() {
+            resolve(secret)?
+        } else {
+            secret.to_owned()
+        };
+        if let Some((source, _)) = self
+            .mounts
+            .iter()
+            .find(|(source, _)| folders::overlap(source, &secret))
+        {
+            return Err(io::Error::other(format!(
+                "sessions see {} and could read {}; move that to a place that they do not see, such as one in /var/lib or /srv",
+                source.display(),
+                secret.display()
+            )));
         }
-        let secret = resolve(secret)?;
         let folder = match secret.parent() {
-            Some(parent) if !secret.is_dir() => parent,
+            Some(parent) if secret.is_file() => parent,
             _ => secret.as_path(),
         };
         self.never_linked.push(folder.to_owned());
-
-        for (source, destination) in &self.mounts {
-            if let Ok(below) = folder.strip_prefix(source)
-                && below != Path::new("")
-            {
-                self.covered.push(destination.join(below));
-            } else if secret.starts_with(source) || source.starts_with(&secret) {
-                // Covering the secret's folder would cover the whole mount.
-                return Err(io::Error::other(format!(
-                    "sessions see {} and could read {}; move that into a folder of its own",
-                    source.display(),
-                    secret.display()
-                )));
-            }
-        }
         Ok(())
     }
 
@@ -403,9 +395,6 @@ pub(crate) fn mount_system(bwrap: &mut Command, plan: &Plan) {
     for (target, path) in &plan.view.links {
         bwrap.arg("--symlink").args([target, path]);
     }
-    for path in &plan.view.covered {
-        bwrap.arg("--tmpfs").arg(path).arg("--remount-ro").arg(path);
-    }
     bwrap.arg("--ro-bind").arg(&plan.regent).arg(REGENT);
 }
 
@@ -413,27 +402,29 @@ pub(crate) fn mount_system(bwrap: &mut Command, plan: &Plan) {
 mod tests {
     use super::*;
 
+    /// Regression: only an empty mount hid the token.
     #[test]
-    fn secrets_in_shared_folders_are_covered_or_rejected() {
+    fn secrets_in_the_view_are_rejected() {
         let top = tempfile::tempdir().unwrap();
         let top = top.path().canonicalize().unwrap();
         fs::create_dir_all(top.join("shared/agent/data/homes")).unwrap();
         for file in ["shared/agent/token", "shared/token", "token"] {
             fs::write(top.join(file), "").unwrap();
         }
-        let covered = |shared: &str, secrets: &[&str]| {
-            let secrets: Vec<PathBuf> = secrets.iter().map(|secret| top.join(secret)).collect();
-            View::new(&[top.join(shared)], &secrets)
-                .map(|view| view.covered)
-                .ok()
-        };
-        assert_eq!(covered("shared", &["token"]), Some(Vec::new()));
-        assert_eq!(
-            covered("shared", &["shared/agent/data", "shared/agent/token"]),
-            Some(vec![top.join("shared/agent")])
-        );
-        assert_eq!(covered("shared", &["shared/token"]), None);
-        assert_eq!(covered("shared/token", &["shared/token"]), None);
-        assert_eq!(covered("shared/agent/data/homes", &["shared/agent/data"]), None);
+        std::os::unix::fs::symlink("shared/token", top.join("link")).unwrap();
+        for (shared, secret, is_accepted) in [
+            ("shared", "token", true),
+            ("shared", "missing", true),
+            ("shared", "link", false),
+            ("shared", "shared/agent/token", false),
+            ("shared", "shared/agent/data", false),
+            ("shared", "shared/missing", false),
+            ("shared/token", "shared/token", false),
+            ("shared/agent/data/homes", "shared/agent/data", false),
+            ("shared", "/etc/regent-agent/agent.token", false),
+        ] {
+            let view = View::new(&[top.join(shared)], &[top.join(secret)]);
+            assert_eq!(view.is_ok(), is_accepted, "{secret} beside {shared}");
+        }
     }
 }

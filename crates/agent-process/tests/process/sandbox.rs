@@ -345,18 +345,20 @@ fn answer(query: &[u8]) -> Vec<u8> {
     answer
 }
 
-/// Returns a data folder whose sandboxes see the folder around it, in which the agent's token is, too.
+/// Returns a data folder whose sandboxes see a folder beside it, and beside that of the agent's token.
 fn data() -> Data {
     let mut data = Data::new();
     let token = data.top().join("settings/token");
     fs::create_dir(data.top().join("settings")).unwrap();
     fs::create_dir(data.path()).unwrap();
-    for file in [&token, &data.path().join("secret"), &data.top().join("shared")] {
+    let shared = data.top().join("shared");
+    fs::create_dir(&shared).unwrap();
+    for file in [&token, &data.path().join("secret"), &shared.join("file")] {
         fs::write(file, "content\n").unwrap();
     }
     fs::set_permissions(data.top(), fs::Permissions::from_mode(0o755)).unwrap();
     data.sandbox = Some(SandboxOptions {
-        shared: vec![data.top().to_owned()],
+        shared: vec![shared],
         secrets: vec![token],
         pids_limit: PIDS_LIMIT,
         connection_limit: ConnectionLimit(1500.try_into().unwrap()),
@@ -428,7 +430,7 @@ impl Surroundings for Data {
 async fn escapes_fail(data: &Data) {
     let (runtime, spec) = (data.open(), spec("escape", SLEEP));
     runtime.start(&spec).await.unwrap();
-    let shared = data.top().join("shared").display().to_string();
+    let shared = data.top().join("shared/file").display().to_string();
     assert_eq!(run(&runtime, &spec, &format!("cat {shared}")).await, "content\n");
     for script in [
         "unshare --user true",

@@ -113,11 +113,11 @@ impl Layout {
         })
     }
 
-    /// Returns the folder with the CA file of the agent, which the agent rewrites after a rotation.
-    pub(super) fn ca_folder(&self) -> &Folder {
+    /// Returns the folder with the token and the CA file of the agent.
+    pub(super) fn agent_credentials(&self) -> &Folder {
         match self.dir {
             Some(_) => &self.agent_settings,
-            // The unit of the agent cannot write to /etc.
+            // Not /etc: sandboxes see that, and the agent could not replace its CA file there after a rotation.
             None => &self.agent_data,
         }
     }

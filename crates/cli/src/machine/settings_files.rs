@@ -36,7 +36,7 @@ impl Layout {
     }
 
     pub(super) fn write_ca(&self, certificate: &str) -> anyhow::Result<()> {
-        self.ca_folder().write(CA, certificate)
+        self.agent_credentials().write(CA, certificate)
     }
 
     pub(super) fn write_node_file(&self, id: NodeId, addresses: &NodeAddresses) -> anyhow::Result<()> {
@@ -63,15 +63,15 @@ impl Layout {
             "# `regent agent run --help` explains all settings. Restart the agent after a change.".to_owned(),
             setting("agent-id", agent.id),
             setting("servers", agent.servers.join(",")),
-            setting("ca-file", self.ca_folder().file(CA)),
-            setting("token-file", self.agent_settings.file(AGENT_TOKEN)),
+            setting("ca-file", self.agent_credentials().file(CA)),
+            setting("token-file", self.agent_credentials().file(AGENT_TOKEN)),
             setting("data", &self.agent_data.path),
             match agent.runtime {
                 AgentRuntime::Process => setting("isolation", "sandbox"),
                 AgentRuntime::Docker => setting("runtime", "docker"),
             },
         ];
-        self.agent_settings.write(AGENT_TOKEN, agent.token)?;
+        self.agent_credentials().write(AGENT_TOKEN, agent.token)?;
         self.agent_settings.write(AGENT, &(lines.join("\n") + "\n"))
     }
 
@@ -89,7 +89,7 @@ impl Layout {
     pub(super) fn agent_token(&self) -> Option<String> {
         // The agent's user owns the folder, and must not make root send another file to the cluster, or wait for a pipe.
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let file = rustix::fs::open(self.agent_settings.file(AGENT_TOKEN), flags, Mode::empty()).ok()?;
+        let file = rustix::fs::open(self.agent_credentials().file(AGENT_TOKEN), flags, Mode::empty()).ok()?;
         Some(std::io::read_to_string(File::from(file)).ok()?.trim().to_owned())
     }
 
@@ -103,7 +103,7 @@ impl Layout {
     }
 
     pub(super) fn delete_agent_token(&self) -> anyhow::Result<()> {
-        regent_linux::files::remove_synced(&self.agent_settings.file(AGENT_TOKEN))?;
+        regent_linux::files::remove_synced(&self.agent_credentials().file(AGENT_TOKEN))?;
         Ok(())
     }
 
@@ -112,7 +112,7 @@ impl Layout {
         let servers: String =
             read_setting(&self.agent_file(), "servers")?.context("this machine has no agent")?;
         let trust = Trust {
-            ca: Some(self.ca_folder().file(CA)),
+            ca: Some(self.agent_credentials().file(CA)),
             identity: None,
         };
         Ok(Client::with_trust(
