@@ -10,7 +10,7 @@ use crate::homes::{run, shell};
 use crate::isolation::require_sandbox_for_regent;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the sandbox"]
+#[ignore = "needs root and the sandbox"]
 async fn agent_opens_files_regularly_and_before_a_stop() {
     require_sandbox_for_regent();
     let top = tempfile::tempdir().unwrap();

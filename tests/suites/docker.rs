@@ -188,7 +188,10 @@ async fn older_volumes_are_rescued_and_not_used() {
 async fn session_says_that_its_shared_files_stay_closed() {
     let engine = Engine::start();
     let mut dev = Dev::start_with_env(&["--nodes", "1"], &[("DOCKER_HOST", &engine.host)]);
-    on_host(&dev, "mkdir -m 700 closed; mkdir -m 777 closed/team");
+    on_host(
+        &dev,
+        "mkdir -m 700 closed; install -d -o daemon -m 777 closed/team",
+    );
     let folder = format!("team={}/closed/team", dev.path().display());
     dev.add_agent("box", &["--runtime", "docker", "--folder", &folder])
         .await;

@@ -7,7 +7,7 @@ use bollard::container::PathStatResponse;
 use bollard::errors::Error;
 use bollard::models::HostConfig;
 use bollard::query_parameters::ContainerArchiveInfoOptions;
-use regent_runtime::folders::{check_source, overlap};
+use regent_runtime::folders::{check_owner, check_source, overlap};
 use regent_runtime::{FolderMount, run_blocking};
 
 use crate::backend::Backend;
@@ -41,6 +41,12 @@ impl Backend {
         self.check_folder_sources(folders)
             .await
             .map_err(io::Error::other)?;
+        for folder in folders {
+            let folder = folder.clone();
+            let user = self.initial_user(id).await?;
+            let checked = run_blocking(move || check_owner(&folder, user)).await;
+            checked.map_err(io::Error::other)?;
+        }
         for mount in host.mounts.iter().flatten() {
             let mount_point = Path::new(mount.target.as_deref().unwrap_or("/"));
             // Each run gets a new `/dev`.

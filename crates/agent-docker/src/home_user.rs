@@ -70,7 +70,7 @@ impl Backend {
     }
 
     /// Returns the id with which a container starts.
-    async fn initial_user(&self, id: &str) -> Result<u32, Error> {
+    pub(crate) async fn initial_user(&self, id: &str) -> Result<u32, Error> {
         let config = self.docker.inspect_container(id, None).await?.config;
         let user_and_group = config.and_then(|config| config.user).unwrap_or_default();
         let user = user_and_group.split(':').next().unwrap_or_default();

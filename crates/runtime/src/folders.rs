@@ -90,6 +90,18 @@ pub fn check_source(folder: &FolderMount) -> Result<(), String> {
     Ok(())
 }
 
+/// Rejects a writable folder that belongs to the Unix user of a session, because its owner can close it to all colleagues. Blocks.
+pub fn check_owner(folder: &FolderMount, user: u32) -> Result<(), String> {
+    let FolderMount { name, source, .. } = folder;
+    if folder.is_writable && fs::metadata(source).is_ok_and(|stat| stat.uid() == user) {
+        return Err(format!(
+            "folder {name} belongs to the Unix id {user} of this session; an operator must give it to a user that no session \
+             has, such as with `chown daemon {source}`"
+        ));
+    }
+    Ok(())
+}
+
 /// Lets a running session open its files in its writable folders to all Unix ids. Gives up when `interrupt` completes.
 ///
 /// The error is a text for the owner of the session.

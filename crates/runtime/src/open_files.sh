@@ -24,6 +24,8 @@ user=$(id -u)
 [ "$user" != 0 ] || user=
 status=0
 for folder; do
+  # With the capability FOWNER, a session can change the folder itself. The sticky bit would keep colleagues from starting.
+  [ ! -k "$folder" ] || chmod -t "$folder"
   # The exit code of `find` does not count, because it also fails for a folder that a colleague has not opened yet.
   cd -P "$folder" && find . ${user:+-user "$user"} \( -type d -o -type f \) \
     \( -perm -400 ! -perm -044 -o -perm -200 ! -perm -022 -o -perm -100 ! -perm -011 -o -type f \( -perm -4000 -o -perm -2000 \) \) \

@@ -35,10 +35,18 @@ async fn colleagues_share_a_folder() {
     shell("umount team/inner; [ ! -e team-missing ]");
     checked.unwrap();
 
-    // Root in a container replaces the mount point with a link, which the engine would follow at the next wake.
+    // Regression: root in a container owned the folder, and kept all colleagues from starting with `chmod 1777`.
     let runtime = first.open().await;
+    let owner = conformance::folder_writer(&Target(&first), "oscar", 0, &source);
+    let error = runtime.start(&owner).await.unwrap_err();
+    assert!(format!("{error:?}").contains("chown daemon"), "{error:?}");
+    shell("chown daemon team");
     let spec = conformance::folder_writer(&Target(&first), "mallory", 0, &source);
     runtime.start(&spec).await.unwrap();
+    let container = first.container(spec.session.as_str());
+    engine.docker(&["exec", &container, "sh", "-c", "! chmod 1777 /shared/team"]);
+
+    // Root in a container replaces the mount point with a link, which the engine would follow at the next wake.
     let redirect = "mv /shared /old; mkdir /shared; ln -s /.regent /shared/team";
     engine.docker(&[
         "exec",

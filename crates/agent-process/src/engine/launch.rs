@@ -179,7 +179,9 @@ impl Engine {
             .map(|(sandboxes, user)| sandboxes.plan(&self.options.regent, home.clone(), user))
             .transpose()?;
         if let Some(plan) = &sandbox {
-            plan.view.check_folders(spec).map_err(io::Error::other)?;
+            plan.view
+                .check_folders(spec, plan.user)
+                .map_err(io::Error::other)?;
             self.trash.discard(&folder.tmp())?;
             private_folder(&folder.tmp())?;
         }

@@ -24,8 +24,7 @@ use regent_runtime::{FolderMount, StartSpec, folders};
 use rustix::fs::StatVfsMountFlags;
 use rustix::mount::MountPropagationFlags;
 
-use super::plan::Plan;
-use super::plan::View;
+use super::plan::{Plan, User, View};
 use crate::layout::{LaunchRecord, SessionFolder};
 
 /// Path of Regent's executable in a sandbox.
@@ -223,13 +222,15 @@ impl View {
     }
 
     /// Rejects shared folders that a sandbox with this view cannot mount.
-    pub(crate) fn check_folders(&self, spec: &StartSpec) -> Result<(), String> {
+    pub(crate) fn check_folders(&self, spec: &StartSpec, user: User) -> Result<(), String> {
+        let (User::Assigned(user) | User::Mapped(user)) = user;
         let home = Path::new("/home").join(spec.user.as_str());
         let linked = self.link_targets.iter().map(|(_, path)| path);
         let taken = self.visible_paths().chain(linked).chain([&home]);
         folders::check_mount_paths(&spec.folders, taken.map(PathBuf::as_path))?;
         for folder in &spec.folders {
             folders::check_source(folder)?;
+            folders::check_owner(folder, user)?;
             let stat = rustix::fs::statvfs(folder.source.as_str());
             if folder.is_writable && stat.is_ok_and(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY)) {
                 return Err(format!(
