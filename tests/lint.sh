@@ -22,7 +22,7 @@ fi
 ruff format --check
 ruff check
 biome check --error-on-warnings
-shellcheck .ci/* .github/in-debian.sh deploy/image/build.sh deploy/release/{*.sh,deb/p*} \
+shellcheck .ci/* .github/in-debian.sh deploy/image/build.sh deploy/release/{*.sh,deb/p*} deploy/templates/guard-port.sh \
   tests/{*.sh,suites/{release,run,suite}.sh,support/*.sh}
 actionlint
 zizmor --quiet --offline --strict-collection .github/workflows

@@ -10,7 +10,7 @@ spec:
   icon: icons/globe.svg
   baseImage: localhost/regent/browser
   security: {runAsUser: 1000}
-  requires: [selkies, Xvfb, xdotool, pulseaudio, openbox, chromium]
+  requires: [selkies, Xvfb, xdotool, pulseaudio, openbox, chromium, regent-guard-port]
   persistentHome: true
   onHostLost: restore
   restart: on-failure
@@ -33,9 +33,11 @@ spec:
       HOME=$run pulseaudio -n --exit-idle-time=-1 --high-priority=no --realtime=no --log-level=error \
         -L module-native-protocol-unix -L 'module-null-sink sink_name=output rate=48000' &
 
-      # Regent has already authenticated the user. The dual mode and the apps would contact other servers.
+      # Regent has already authenticated the user, and the guard keeps the pages in the session's own browser out.
+      regent-guard-port "${PORT:-8080}" "$run/http" &
+      # The dual mode and the apps would contact other servers.
       # Without the streaming mode, a still picture is not encoded. A tab that has missed a change gets it with the next keyframe.
-      env HOME="$run" selkies --addr 127.0.0.1 --port "${PORT:-8080}" --enable-basic-auth false --enable-dual-mode false \
+      env HOME="$run" selkies --unix-socket "$run/http" --enable-basic-auth false --enable-dual-mode false \
         --ui-sidebar-show-apps false --video-streaming-mode false --framerate 30 --file-manager-path "$HOME/Downloads" \
         --ui-title Browser --enable-sharing false --second-screen false --gamepad-enabled false --printing-enabled false \
         --ui-sidebar-show-gamepads false --ui-sidebar-show-webcam false --keyframe-interval 5 &

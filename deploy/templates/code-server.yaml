@@ -10,18 +10,21 @@ spec:
   icon: icons/code.svg
   baseImage: localhost/regent/code-server
   security: {runAsUser: 1000}
-  requires: [code-server]
+  requires: [code-server, regent-guard-port]
   persistentHome: true
   onHostLost: restore
   command: [sh, -ec]
   args:
     - |
-      # Regent has already authenticated the user. The path of a socket has at most 107 bytes, so it cannot be in the home.
+      # Regent has already authenticated the user, and the guard keeps other web pages out. The path of a socket has at most 107 bytes,
+      # so it cannot be in the home.
+      run=$(mktemp -d /tmp/code-server.XXXXXX)
+      regent-guard-port "${PORT:-8080}" "$run/http" &
       # By default, the package of conda-forge keeps extensions in its own folder, which all users share.
       mkdir -p "$HOME/project"
-      exec code-server --auth none --bind-addr "127.0.0.1:${PORT:-8080}" --disable-telemetry --disable-update-check \
+      exec code-server --auth none --socket "$run/http" --disable-telemetry --disable-update-check \
         --disable-workspace-trust --extensions-dir "$HOME/.local/share/code-server/extensions" \
-        --session-socket "$(mktemp -u /tmp/code-server.XXXXXXXX)" "$HOME/project"
+        --session-socket "$run/session" "$HOME/project"
   ports:
     - {name: http, containerPort: 8080, viewer: app}
   defaultResources: {disk: 10Gi}

@@ -17,7 +17,7 @@ spec:
       # Chromium cannot build its own sandbox inside that of the session. TMPDIR must be short enough for the path of a socket.
       TMPDIR=/tmp exec chromium --headless --no-sandbox --remote-debugging-port="$PORT" --user-data-dir="$HOME/profile" about:blank
   ports:
-    # Chromium refuses other host names.
+    # Chromium refuses other host names, and the WebSockets of web pages.
     - {name: devtools, containerPort: 9222, host: "localhost:9222"}
   defaultResources: {cpu: "2", cpuRequest: 250m, memory: 2Gi, disk: 2Gi}
   idleTimeout: 15m

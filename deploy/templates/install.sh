@@ -1,6 +1,6 @@
 #!/bin/sh
 # Installs the programs of shipped templates on Debian or Ubuntu, for sandboxes or in an image. It can run again at any time.
-# Each download that apt does not verify must have a hash from locks/. `regent template install` embeds this file and those.
+# Each download that apt does not verify must have a hash from locks/. `regent template install` embeds all of these files.
 #
 #   sudo deploy/templates/install.sh NAME...
 set -eu
@@ -11,6 +11,7 @@ PATH=/usr/sbin:/usr/bin:/sbin:/bin
 NAMES='browser code-server desktop headless-chromium jupyterlab notebook postgresql shell'
 SSH='git libnss-wrapper openssh-server rsync'
 PYTHON='ca-certificates python3-venv'
+GUARD=nginx-light
 SCREEN='dbus-x11 fonts-dejavu-core fonts-liberation fonts-noto-color-emoji fonts-wqy-microhei libgbm1 libxkbcommon0 procps pulseaudio
   pulseaudio-utils x11-xserver-utils xclip xdotool xvfb'
 XFCE='elementary-xfce-icon-theme greybird-gtk-theme librsvg2-common mousepad thunar xdg-utils xfce4-panel xfce4-session xfce4-settings
@@ -19,7 +20,8 @@ XFCE='elementary-xfce-icon-theme greybird-gtk-theme librsvg2-common mousepad thu
 main() {
   [ $# != 0 ] || fail "name at least one template: $NAMES"
   command -v apt-get > /dev/null || fail "this needs Debian or Ubuntu; on other systems, use containers"
-  locks=$(realpath "$(dirname "$0")/locks")
+  here=$(realpath "$(dirname "$0")")
+  locks=$here/locks
   platform=linux-$(uname -m | sed 's/^x86_//')
   packages=
   for name; do packages="$packages $(packages_of "$name")"; done
@@ -31,6 +33,7 @@ main() {
   # Python would load modules from the caller's folder.
   cd "$work"
   install_packages
+  case $packages in *"$GUARD"*) install "$here/guard-port.sh" /usr/local/bin/regent-guard-port ;; esac
   for name; do
     case $name in
       # Agents look for the links, so each comes last.
@@ -72,9 +75,9 @@ packages_of() {
     esac
   fi
   case $1 in
-    browser) echo "$SSH $PYTHON $SCREEN $chromium openbox" ;;
-    code-server | jupyterlab | notebook) echo "$SSH $PYTHON" ;;
-    desktop) echo "$SSH $PYTHON $SCREEN $chromium $XFCE" ;;
+    browser) echo "$SSH $PYTHON $GUARD $SCREEN $chromium openbox" ;;
+    code-server | jupyterlab | notebook) echo "$SSH $PYTHON $GUARD" ;;
+    desktop) echo "$SSH $PYTHON $GUARD $SCREEN $chromium $XFCE" ;;
     headless-chromium) echo "$chromium" ;;
     postgresql) echo postgresql ;;
     shell) echo "$SSH" ;;

@@ -10,7 +10,7 @@ spec:
   icon: icons/flask.svg
   baseImage: localhost/regent/jupyterlab
   security: {runAsUser: 1000}
-  requires: [jupyter-lab]
+  requires: [jupyter-lab, regent-guard-port]
   persistentHome: true
   onHostLost: restore
   command: [sh, -ec]
@@ -18,8 +18,12 @@ spec:
     - |
       cd
       PATH=/opt/jupyter/bin:$PATH
-      # Regent has already authenticated the user. Sessions are root if `regent dev` runs as root.
-      exec jupyter-lab --no-browser --allow-root --ip 127.0.0.1 --port "${PORT:-8888}" \
+      # Regent has already authenticated the user, and the guard keeps other web pages out. The path of a socket has at most 107 bytes,
+      # so it cannot be in the home.
+      run=$(mktemp -d /tmp/jupyter.XXXXXX)
+      regent-guard-port "${PORT:-8888}" "$run/http" &
+      # Sessions are root if `regent dev` runs as root.
+      exec jupyter-lab --no-browser --allow-root --ServerApp.sock="$run/http" \
         --IdentityProvider.token= --ServerApp.allow_remote_access=True
   ports:
     - {name: http, containerPort: 8888, viewer: app}

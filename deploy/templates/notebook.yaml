@@ -8,16 +8,19 @@ spec:
   category: Data
   tags: [python]
   icon: icons/notebook.svg
-  requires: [jupyter-notebook]
+  requires: [jupyter-notebook, regent-guard-port]
   persistentHome: true
   onHostLost: restore
   command: [sh, -ec]
   args:
     - |
       PATH=/opt/jupyter/bin:$PATH
-      # Regent has already authenticated the user, so the notebook needs no token of its own.
+      # Regent has already authenticated the user, and the guard keeps other web pages out. The path of a socket has at most 107 bytes,
+      # so it cannot be in the home.
+      run=$(mktemp -d /tmp/jupyter.XXXXXX)
+      regent-guard-port "$PORT" "$run/http" &
       # Sessions are root if `regent dev` runs as root.
-      exec jupyter-notebook --no-browser --allow-root --ip 127.0.0.1 --port "$PORT" \
+      exec jupyter-notebook --no-browser --allow-root --ServerApp.sock="$run/http" \
         --IdentityProvider.token= --ServerApp.allow_remote_access=True
   ports:
     - {name: http, containerPort: 8888}

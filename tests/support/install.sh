@@ -109,12 +109,13 @@ install_tools() {
       install_tools autobahn
       from_apt bubblewrap caddy chromium chromium-driver nginx novnc postgresql slirp4netns tigervnc-standalone-server \
         websockify xterm
+      install deploy/templates/guard-port.sh /usr/local/bin/regent-guard-port
       from_conda code-server=4.114
       from_pip 'notebook==7.*'
       ;;
     team)
       from_apt bubblewrap ca-certificates chromium dnsmasq-base git iproute2 jq libnss-wrapper libnss3-tools \
-        openssh-server openssl procps python3-venv rsync slirp4netns sudo systemd util-linux
+        nginx-light openssh-server openssl procps python3-venv rsync slirp4netns sudo systemd util-linux
       from_npm oidc-provider@9.16 playwright-core@1.66
       from_pip pip
       manifest=deploy/templates/locks/jupyterlab.txt once "$tools/wheels" download_wheels cowsay==6.1

@@ -12,8 +12,9 @@ macro_rules! embed {
     };
 }
 
-/// Paths and contents of the script and its lock files.
+/// Paths and contents of the script and the files that it needs.
 const FILES: &[(&str, &str)] = embed!(
+    "guard-port.sh",
     "install.sh",
     "locks/code-server.txt",
     "locks/jupyterlab.txt",

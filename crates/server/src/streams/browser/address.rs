@@ -53,6 +53,8 @@ impl<'a> Addresses<'a> {
             ("x-real-ip", client.as_str()),
             ("x-forwarded-host", shown.host),
             ("x-forwarded-proto", shown.scheme),
+            // No web page can set a header with this prefix, so programs can tell a node from a page that reaches their port.
+            ("sec-forwarded-by", "regent"),
         ];
         for (name, value) in values {
             match HeaderValue::from_str(value) {

@@ -27,7 +27,8 @@ async fn program_never_sees_credentials_of_regent() {
         let mut program = site.accept().await;
         let head = program.head().await;
         assert!(head.contains("own=1"), "{head}");
-        assert!(!head.contains("regent"), "{headers}: {head}");
+        let (before, after) = head.split_once("sec-forwarded-by: regent\r\n").unwrap();
+        assert!(![before, after].concat().contains("regent"), "{headers}: {head}");
         assert_eq!(
             head.contains("protocol: binary\r\n"),
             headers.contains("binary"),

@@ -13,7 +13,7 @@ const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 const CHUNKED: &str = "Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n2;x=y\r\nde\r\n0\r\n\r\n";
 const TRAILERS: &str = "Transfer-Encoding: chunked\r\nTrailer: X-Sum\r\n\r\n1\r\na\r\n0\r\nX-Sum: 1\r\n\r\n";
 /// Starts of headers that each connection has of its own, or that the proxy adds.
-const IGNORED: [&str; 7] = [
+const IGNORED: [&str; 8] = [
     "connection:",
     "transfer-encoding:",
     "host:",
@@ -21,6 +21,7 @@ const IGNORED: [&str; 7] = [
     "date:",
     "x-forwarded-",
     "x-real-ip:",
+    "sec-forwarded-by:",
 ];
 
 /// Meaning of an HTTP message.
