@@ -229,7 +229,12 @@ impl SessionPages {
             .forward(request, &target, &addresses, client)
             .await?;
         headers::remove_from_response(host.cookie_name(), response.headers_mut());
-        Ok(viewed.respond(response))
+        let mut response = viewed.respond(response);
+        // Operators are visitors, too.
+        if caller.user().ok() != Some(&session.user) {
+            headers::forbid_clipboard_reads(response.headers_mut());
+        }
+        Ok(response)
     }
 
     /// Exchanges an entry link for a cookie, once.

@@ -96,3 +96,13 @@ pub(super) fn hide_link(headers: &mut HeaderMap) {
         headers.insert(name, HeaderValue::from_static(value));
     }
 }
+
+/// Keeps a page from reading the clipboard, even if the visitor has allowed that. A paste still reaches it.
+///
+/// Replaces the policy of the program, because browsers ignore the whole header if any part of it is invalid.
+pub(super) fn forbid_clipboard_reads(headers: &mut HeaderMap) {
+    headers.insert(
+        HeaderName::from_static("permissions-policy"),
+        HeaderValue::from_static("clipboard-read=()"),
+    );
+}

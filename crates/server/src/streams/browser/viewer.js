@@ -7,6 +7,8 @@ const STATUS_TIMEOUT_MS = 10000;
 const LOAD_TIMEOUT_MS = 150000;
 /** Part of the idle timeout after which an unused screen is closed. Streaming takes CPU time, which would count as computing. */
 const SCREEN_TIMEOUT_SHARE = 0.9;
+/** Time between the keys of a paste and its event. */
+const PASTE_DELAY_MS = 100;
 const RECONNECTS = 'This tab reconnects by itself.';
 
 const frame = document.getElementById('program');
@@ -28,7 +30,10 @@ addEventListener('focus', () => notice.hidden && frame.focus());
 frame.addEventListener('load', () => {
   listen(window);
   loadingSince = null;
-  if (showsProgram()) reveal();
+  if (!showsProgram()) return;
+  reveal();
+  const policy = document.permissionsPolicy ?? document.featurePolicy;
+  if (isScreen && policy?.allowsFeature('clipboard-read') === false) answerReadsWithPastes(frame.contentWindow);
 });
 
 for (;;) {
@@ -55,6 +60,38 @@ function noteInput(event) {
   lastInputAt = Date.now();
   hasNewInput = true;
   if (isAsleep) show('Waking the session', '');
+}
+
+/**
+ * Lets a guest paste into a remote screen. Such a page cancels the keys of a paste, and reads the clipboard itself. Nodes forbid
+ * that for guests. So the paste must happen, and the read gets its content. This protects nothing; the header does.
+ */
+function answerReadsWithPastes(view) {
+  let pasted = null;
+  let isCancelled = false;
+  view.KeyboardEvent.prototype.preventDefault = function () {
+    if (this.isTrusted && this.type === 'keydown' && this.code === 'KeyV' && (this.ctrlKey || this.metaKey)) isCancelled = true;
+    else Event.prototype.preventDefault.call(this);
+  };
+  const keep = (event) => {
+    if (!isCancelled) return;
+    isCancelled = false;
+    event.preventDefault();
+    const [file] = event.clipboardData.files;
+    const text = new view.Blob([event.clipboardData.getData('text/plain')], { type: 'text/plain' });
+    pasted = file?.type.startsWith('image/') ? file : text;
+  };
+  view.addEventListener('paste', keep, { capture: true });
+
+  const take = async () => {
+    await new Promise((resolve) => setTimeout(resolve, PASTE_DELAY_MS));
+    const content = pasted;
+    pasted = null;
+    if (!content) throw new DOMException('a guest has to paste', 'NotAllowedError');
+    return content;
+  };
+  view.navigator.clipboard.readText = () => take().then((content) => (content.type === 'text/plain' ? content.text() : ''));
+  view.navigator.clipboard.read = () => take().then((content) => [new view.ClipboardItem({ [content.type]: content })]);
 }
 
 async function readStatus() {
