@@ -4,6 +4,7 @@
 
 mod access;
 mod accounts;
+mod agent_token;
 mod agents;
 mod console;
 mod events;

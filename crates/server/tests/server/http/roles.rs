@@ -23,7 +23,6 @@ const CALLERS: [&str; 7] = [
     "operator",
     "admin",
 ];
-const TABLE_START: &str = "| request | no token |";
 
 /// One request per line: `METHOD PATH | variant | body | option`. `$name` is a field of [`Records`].
 ///
@@ -218,13 +217,17 @@ async fn every_role_gets_what_the_documents_say() {
         table.push('\n');
     }
     assert!(untested.is_empty(), "add a case for {untested:?}");
+    compare_with_page(&table);
+}
 
+/// Compares a table with the one in `docs/reference/security.md` that has the same head.
+pub(super) fn compare_with_page(table: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/security.md");
     let page = std::fs::read_to_string(&path).unwrap();
-    let start = page.find(TABLE_START).unwrap();
+    let start = page.find(table.lines().next().unwrap()).unwrap();
     let end = start + page[start..].find("\n\n").unwrap() + 1;
     if std::env::var_os("REGENT_UPDATE_GOLDEN").is_some() {
-        std::fs::write(path, [&page[..start], &table, &page[end..]].concat()).unwrap();
+        std::fs::write(path, [&page[..start], table, &page[end..]].concat()).unwrap();
     } else {
         for (found, documented) in table.lines().zip(page[start..].lines()) {
             assert_eq!(
@@ -232,7 +235,7 @@ async fn every_role_gets_what_the_documents_say() {
                 "the API differs from docs/reference/security.md"
             );
         }
-        assert_eq!(table, page[start..end]);
+        assert_eq!(table, &page[start..end]);
     }
 }
 
