@@ -14,6 +14,7 @@ from machines.cluster import (
     replace,
     start_session,
     take_snapshot,
+    wait_for,
     write_note,
 )
 
@@ -50,6 +51,50 @@ def join_and_leave(network):
     eventually(assert_healthy, m2, m3, successor)
     eventually(assert_note, m2, "thesis", "unsaved")
     assert_snapshots(m2, "thesis", "draft")
+
+
+def cloned_machine(network):
+    """Regression: a clone took over the sessions when its original restarted, and `leave` on it removed the original."""
+    m1, m2, m3 = create_cluster(network)
+    start_session(m1, "thesis", m3)
+    take_snapshot(m1, "thesis", "draft")
+    clone = network.boot()
+    copy_identity(m3, clone)
+    write_note(m1, "thesis", "newer")
+    clone.run("systemctl enable --now --no-block regent regent-agent@one")
+    eventually(m1.run, f"regent cluster status | grep 'agent m3 is refused at {clone.address}'")
+
+    # Both lose their power, and the clone is back first.
+    for machine in (m3, clone):
+        machine.sync()
+        machine.power_off()
+    clone.power_on()
+    wait_for(m1, "regent agent get m3", ".refusedBoots | length == 2")
+    m3.power_on()
+    eventually(assert_note, m1, "thesis", "newer")
+    assert [replica["address"] for replica in m1.json("regent agent get m3")["replicas"]] == [m3.address]
+    clone.fails("pgrep -f 'http[.]server'")
+
+    assert "was a copy" in clone.run("regent leave")
+    token = m3.run("cat /var/lib/regent-agent/agent.token")
+    clone.fails(f"grep -rlF -D skip {token} /etc/regent* /var/lib/regent*")
+    eventually(assert_healthy, m1, m2, m3)
+    assert_note(m1, "thesis", "newer")
+
+    # `leave` also recognises a copy whose services have never run.
+    unused = network.boot()
+    copy_identity(m3, unused)
+    assert "was a copy" in unused.run("regent leave")
+    clone.run(join_command(m1))
+    eventually(assert_healthy, m1, m2, m3, clone)
+    eventually(m1.run, f"grep agent.online /var/log/regent/audit.log | grep -F {clone.address} | grep '\"tokenId\":\"'")
+
+
+def copy_identity(original, copy):
+    """Copies the settings, the data and the store of a running machine."""
+    folders = "etc/machine-id etc/regent etc/regent-agent var/lib/regent var/lib/regent-agent var/lib/regent-homes"
+    archive = eventually(original.run, f"tar -C / --exclude ballast -cz {folders} | base64")
+    copy.run("base64 -d | tar -C / -xz --overwrite", archive)
 
 
 def destroyed_machine(network):

@@ -18,6 +18,7 @@ cases.main(
     obstacles.hostile_agent,
     membership.first_session,
     membership.join_and_leave,
+    membership.cloned_machine,
     membership.destroyed_machine,
     membership.cut_off_machine,
     membership.restore,
