@@ -18,7 +18,7 @@ die() { echo "$*" >&2; exit 1; }
 [ "$(id -u) $(uname -m)" = '0 x86_64' ] || die "this suite requires root on amd64"
 binary=$(realpath "$1")
 shift
-[ $# != 0 ] || set -- sessions limits exclusive retry upgrade firewall reboot power_cut podman
+[ $# != 0 ] || set -- sessions secrets limits exclusive retry upgrade firewall reboot power_cut podman
 cd "$(dirname "$0")/../../.."
 suite=$PWD/tests/suites/vm
 debian=$PWD/target/vm/debian
