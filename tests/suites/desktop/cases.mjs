@@ -41,6 +41,47 @@ async function desktop(tab) {
   await second.close();
 }
 
+/** Regression: a site whose name had changed to loopback got the screen, and the files in Downloads. */
+async function rebinding(tab) {
+  await open(tab, 'browser');
+  await inside('browser', 'touch Downloads/secret.txt');
+  const visit = (host) =>
+    inside(
+      'browser',
+      `chromium --headless --no-sandbox --user-data-dir=$(mktemp -d) --dump-dom http://${host}:\${PORT:-8080}/api/files/`,
+    );
+  assert.match(await visit('localhost'), /secret.txt/);
+  assert.match(await visit('rebound.test'), /Other sites cannot use this port/);
+}
+
+/** Regression: the owner got the clipboard of a guest who had only clicked. */
+async function guest(tab) {
+  await regent('user create bob --password-file admin.token');
+  const token = await regent('token create --user bob');
+  await regent('session create desktop --name desktop --disk 1Gi --wait');
+  await regent('session share desktop --user bob');
+  await tab.goto(await run('env', `REGENT_TOKEN=${token}`, 'regent', 'session', 'open', 'desktop'));
+  await tab.evaluate(() => navigator.clipboard.writeText('password'));
+  await tab.reload();
+  await showsPanel(tab);
+  await tab.mouse.click(PANEL.terminal, 702);
+  await until('the terminal', () =>
+    inside('desktop', 'DISPLAY=:0 xdotool getactivewindow getwindowname | grep Terminal'),
+  );
+  assert.equal(await inside('desktop', 'DISPLAY=:0 xclip -o -selection clipboard || true'), '');
+  // The owner can replace all scripts of the page.
+  for (const frame of tab.frames().slice(0, 2)) {
+    await assert.rejects(
+      frame.evaluate(() => Clipboard.prototype.readText.call(navigator.clipboard)),
+      /permissions policy/,
+    );
+  }
+
+  await tab.evaluate(() => navigator.clipboard.writeText('touch pasted'));
+  await tab.keyboard.press('Control+Shift+v');
+  await until('the paste', () => tab.keyboard.press('Enter').then(() => inside('desktop', 'ls pasted')));
+}
+
 async function forgotten(tab) {
   await open(tab, 'desktop', '--home', 'forgotten', '--idle-timeout', '1m');
   await showsPanel(tab);
@@ -71,7 +112,7 @@ async function editor(tab) {
 }
 
 // `browser` is last, because it kills an agent.
-const cases = { desktop, forgotten, jupyterlab, editor, browser };
+const cases = { desktop, rebinding, guest, forgotten, jupyterlab, editor, browser };
 const names = async (command) => (await regent(command, '-q')).split('\n').filter(Boolean);
 let status = 0;
 await startCluster();

@@ -1,4 +1,5 @@
 // The user's own Chromium, with a session in a tab.
+import assert from 'node:assert/strict';
 import { createRequire } from 'node:module';
 import { inside, regent, until, WAIT_TIMEOUT_MS } from './cluster.mjs';
 
@@ -29,7 +30,32 @@ export async function open(tab, name, ...flags) {
   // On a busy machine, a key can be down for long enough to repeat.
   if (name === 'browser' || name === 'desktop')
     await until('the screen', () => inside(name, 'DISPLAY=:0 xset r off q'));
+  await refusesPages(name);
   await tab.goto(await regent(`session open ${name}`));
+}
+
+/** Sends the requests of a web page that has reached the port of a session, and then those of `port-forward`. */
+async function refusesPages(name) {
+  const script = `import http.client, json, sys
+for headers in json.loads(sys.argv[2]):
+    connection = http.client.HTTPConnection("127.0.0.1", int(sys.argv[1]))
+    connection.request("GET", "/", headers=headers)
+    print(connection.getresponse().status < 400)`;
+  const refused = [
+    { host: 'rebound.test:8080' },
+    { host: 'rebound.test', origin: 'http://rebound.test', 'x-forwarded-host': 'localhost' },
+    { host: 'rebound.test', sec_forwarded_by: 'regent', 'sec.forwarded.by': 'regent' },
+    { host: 'localhost.rebound.test' },
+    { host: '0.0.0.0:8080' },
+    { host: 'localhost:8080', origin: 'http://localhost:3000' },
+    { origin: 'null' },
+    { 'sec-fetch-site': 'cross-site' },
+    { 'sec-fetch-site': 'same-site' },
+  ];
+  const served = [{}, { host: 'localhost:9000', origin: 'http://localhost:9000', 'sec-fetch-site': 'same-origin' }];
+  const port = `\${PORT:-${name === 'jupyterlab' ? 8888 : 8080}}`;
+  const results = await inside(name, `python3 -c '${script}' ${port} '${JSON.stringify([...refused, ...served])}'`);
+  assert.deepEqual(results.split('\n'), [...refused.map(() => 'False'), ...served.map(() => 'True')]);
 }
 
 export const program = (tab) => tab.frameLocator('#program');
