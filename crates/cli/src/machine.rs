@@ -12,7 +12,7 @@
 //! in the way move into a folder `former-TIME`.
 
 mod checks;
-mod identity;
+pub(crate) mod identity;
 pub(crate) mod init;
 pub(crate) mod join;
 mod layout;

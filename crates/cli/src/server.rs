@@ -25,6 +25,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::lifeline::Lifeline;
+use crate::machine::identity::refuse_copied_node;
 use crate::secrets;
 use crate::settings::required;
 use crate::shutdown_signals::ShutdownSignals;
@@ -73,8 +74,14 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitCode> {
         );
     }
     raise_open_file_limit();
+    let start = async {
+        refuse_copied_node(&data, node).await?;
+        Server::start(options)
+            .await
+            .with_context(|| format!("node {node} cannot start"))
+    };
     let server = tokio::select! {
-        server = Server::start(options) => server.with_context(|| format!("node {node} cannot start"))?,
+        server = start => server?,
         () = shutdown.received() => return Ok(ExitCode::SUCCESS),
         () = lifeline.ended() => return Ok(ExitCode::FAILURE),
     };

@@ -63,6 +63,7 @@ def cloned_machine(network):
     write_note(m1, "thesis", "newer")
     clone.run("systemctl enable --now --no-block regent regent-agent@one")
     eventually(m1.run, f"regent cluster status | grep 'agent m3 is refused at {clone.address}'")
+    eventually(clone.run, "journalctl -u regent | grep 'this machine is a copy'")
 
     # Both lose their power, and the clone is back first.
     for machine in (m3, clone):
@@ -70,6 +71,7 @@ def cloned_machine(network):
         machine.power_off()
     clone.power_on()
     wait_for(m1, "regent agent get m3", ".refusedBoots | length == 2")
+    eventually(clone.run, "journalctl -u regent | grep 'this machine is a copy'")
     m3.power_on()
     eventually(assert_note, m1, "thesis", "newer")
     assert [replica["address"] for replica in m1.json("regent agent get m3")["replicas"]] == [m3.address]
@@ -87,7 +89,7 @@ def cloned_machine(network):
     assert "was a copy" in unused.run("regent leave")
     clone.run(join_command(m1))
     eventually(assert_healthy, m1, m2, m3, clone)
-    eventually(m1.run, f"grep agent.online /var/log/regent/audit.log | grep -F {clone.address} | grep '\"tokenId\":\"'")
+    eventually(m1.run, f'grep agent.online /var/log/regent/audit.log | grep -F {clone.address} | grep \'"tokenId":"\'')
 
 
 def copy_identity(original, copy):

@@ -3,16 +3,21 @@
 //! Invariant: a machine counts as the original only while the cluster sees its node under its own boot id, or its
 //! agent if it has no node.
 
+use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use futures::future::join_all;
 use regent_client::Client;
+use regent_linux::files;
 use regent_types::{AgentId, Code, NodeId};
 use tokio::time::{Instant, sleep};
 
-use crate::output;
+use crate::{cluster_client, output};
 
+/// Files in the data folder of a node: the mark of a copy, and the last boot in which it was found to be none.
+const COPY_FILE: &str = "copy";
+const CHECKED_BOOT_FILE: &str = "checked-boot";
 /// Time for which the cluster can still name the former boot after a power cut. Exceeds the default timeout of heartbeats.
 const FORMER_BOOT_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -76,6 +81,48 @@ pub(super) async fn check(
         );
     }
     Ok(Identity::Copy)
+}
+
+/// Keeps the node of a copy from starting. It would vote under the id of its original, with an older log.
+///
+/// Asks the cluster once in each boot, and remembers a refusal. A node that gets no answer starts, as it must after a power cut.
+pub(crate) async fn refuse_copied_node(data: &Path, node: NodeId) -> anyhow::Result<()> {
+    let marker = data.join(COPY_FILE);
+    let refusal = || {
+        anyhow!(
+            "this machine is a copy: node {node} was running on another machine. Run `regent leave` here. The copy has an older log, \
+             so it must not take the place of the original; `regent cluster add --replace` replaces a lost machine"
+        )
+    };
+    if marker.exists() {
+        return Err(refusal());
+    }
+    let checked = data.join(CHECKED_BOOT_FILE);
+    let Ok(boot) = boot_id() else {
+        return Ok(());
+    };
+    if std::fs::read_to_string(&checked).is_ok_and(|last| last == boot) {
+        return Ok(());
+    }
+    // A node that has never served has no login.
+    let Ok(client) = cluster_client::connect_as_root(data) else {
+        return Ok(());
+    };
+
+    let deadline = Instant::now() + FORMER_BOOT_TIMEOUT;
+    loop {
+        match place_of_node(&client, Some(node), &boot).await {
+            Place::Here | Place::Nowhere => break,
+            Place::Elsewhere if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            Place::Elsewhere | Place::SurelyElsewhere => {
+                files::write_synced(&marker, b"").with_context(refusal)?;
+                return Err(refusal());
+            }
+        }
+    }
+    // Without the file, the next start only asks again.
+    let _ = files::write_synced(&checked, boot.as_bytes());
+    Ok(())
 }
 
 /// Asks all members, because the node on a copy would describe itself.
