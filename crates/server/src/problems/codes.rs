@@ -151,8 +151,8 @@ codes! {
     AgentDiskLow, "agent_disk_low", "agent", Error, NONE,
         "free some space on the machine; `regent home list --agent {id}` shows its homes";
     AgentTokenExpiring, "agent_token_expiring", "agent", Error, NONE,
-        "restart each replica with the newest token, or with a new one from `regent agent token {id}`; revoke the tokens in \
-         `regent token list` that you do not know";
+        "revoke the agent's tokens in `regent token list` that you do not know; then restart each replica with your newest token, or \
+         with a new one from `regent agent token {id}`";
     ReplacementsPaused, "replacements_paused", "cluster", Error, RESTART,
         "check the network between agents and nodes, and run `regent agent lost` for each machine that is lost";
     DrainUnfinished, "drain_unfinished", "agent", Warning, MAINTENANCE,
