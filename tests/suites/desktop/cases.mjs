@@ -48,7 +48,8 @@ async function rebinding(tab) {
   const visit = (host) =>
     inside(
       'browser',
-      `chromium --headless --no-sandbox --user-data-dir=$(mktemp -d) --dump-dom http://${host}:\${PORT:-8080}/api/files/`,
+      `chromium --headless --no-sandbox --host-resolver-rules='MAP rebound.test 127.0.0.1' \
+        --user-data-dir=$(mktemp -d) --dump-dom http://${host}:\${PORT:-8080}/api/files/`,
     );
   assert.match(await visit('localhost'), /secret.txt/);
   assert.match(await visit('rebound.test'), /Other sites cannot use this port/);

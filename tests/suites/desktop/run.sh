@@ -23,7 +23,7 @@ ip link add office up type bridge
 for host in 1 2 3 9; do ip address add "10.0.0.$host/24" dev office; done
 echo nameserver 10.0.0.9 > "$work/resolv.conf"
 mount --bind "$work/resolv.conf" /etc/resolv.conf
-dnsmasq --conf-file=/dev/null --pid-file= --no-resolv --local=/#/ --address=/apps.example.org/10.0.0.{1,2,3} --address=/rebound.test/127.0.0.1
+dnsmasq --conf-file=/dev/null --pid-file= --no-resolv --local=/#/ --address=/apps.example.org/10.0.0.{1,2,3}
 
 case $1 in
   docker)
