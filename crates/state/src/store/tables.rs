@@ -226,9 +226,9 @@ event_kinds! {
     UserUpdated = "user.updated",
     UserDeleted = "user.deleted" removal,
     TokenCreated = "token.created",
-    /// The token was revoked or has expired.
     /// An agent has connected with a newer token, so this one will expire.
     TokenReplaced = "token.replaced",
+    /// The token was revoked or has expired.
     TokenDeleted = "token.deleted" removal,
     /// A candidate joined the queue, or waits through another process.
     LeaseQueued = "lease.queued",
