@@ -30,16 +30,20 @@ impl State {
     }
 }
 
-/// Moves a persistent or saved home to the trash. Deletes any other home for good, including one without files or without an owner.
-/// Rejects a home that is in the trash already.
+/// Moves a persistent or saved home to the trash, and deletes any other home for good. Rejects a home that is in the trash already,
+/// and a saved one without an owner.
 pub(crate) fn delete(txn: &mut Txn<'_>, path: &HomePath) -> Result<Arc<Home>, Rejection> {
     let mut home = find_unused(txn, path, |home| Permission::DeleteHome(home))?;
     require_not_trashed(&home)?;
     let is_persistent = home.state == HomeState::Persistent && home.files != Files::None;
-    // Only an admin can delete a home without an owner.
-    let is_saved = home.user_id.is_some() && has_saves(txn.state(), &home);
-    if !is_persistent && !is_saved {
+    if !is_persistent && !has_saves(txn.state(), &home) {
         return Ok(remove(txn, home));
+    }
+    if home.user_id.is_none() {
+        return Err(Rejection::WrongState(format!(
+            "home {} has no owner, so it cannot go to the trash; `regent home delete --now` erases it with all its saves",
+            home.name
+        )));
     }
     let own = home
         .user_id

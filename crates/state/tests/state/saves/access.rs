@@ -104,3 +104,19 @@ fn saved_home_that_a_session_left_behind_goes_to_the_trash() {
     run(&mut world, &format!("undelete-home t~{id} name=back"));
     assert!(world.state.saves(&id).unwrap().restore_point().is_some());
 }
+
+/// Regression: the request that promises the trash erased the saved home of a deleted user.
+#[test]
+fn saved_home_without_an_owner_is_erased_only_on_purpose() {
+    let mut world = start();
+    run(&mut world, "user alice; stop s command=c2; obey a; work a");
+    run(&mut world, "assign-home demo to=alice; delete-user alice");
+    let id = saves(&world).id;
+
+    let refusal = world.step(&format!("trash-home demo~{id}"));
+    assert!(refusal.contains("--now"), "{refusal}");
+    assert!(world.state.saves(&id).is_some());
+
+    run(&mut world, &format!("delete-home demo~{id}"));
+    assert!(world.state.saves(&id).is_none());
+}
