@@ -37,8 +37,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 const USER_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Remedy for a disk on which no session can start.
-pub(crate) const FULL: &str =
-    "the agent's disk is full; free space with `regent session delete` or `regent home delete`";
+pub(crate) const FULL: &str = "the agent's disk is full; free space with `regent session delete` or, as an admin, `regent home delete --now`";
 
 /// Result of watching the disk.
 pub(crate) enum DiskEvent {

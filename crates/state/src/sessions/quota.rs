@@ -132,9 +132,16 @@ pub(crate) fn check_disk(
     if limit <= free.max(Memory::rounded(held).0) {
         return Ok(Some(limit));
     }
+    let trash_counts = state
+        .homes_of_user(user.id)
+        .any(|home| home.is_trashed() && disk_of_home(state, home) > 0);
+    let remedy = if trash_counts {
+        "ask an admin to erase the homes in the trash, which still count"
+    } else {
+        "delete sessions or homes"
+    };
     Err(Rejection::QuotaExceeded(format!(
-        "other sessions and homes of {} take {} of {} disk space, and the session needs {}; choose less with --disk, or \
-         delete sessions or homes",
+        "other sessions and homes of {} take {} of {} disk space, and the session needs {}; choose less with --disk, or {remedy}",
         user.name,
         Memory::rounded(others),
         Memory(max >> 20 << 20),
