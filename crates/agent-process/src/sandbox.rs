@@ -20,6 +20,7 @@
 //! This module is the shim's side. Invariant: the program starts only after every step has succeeded, and the sandbox ends
 //! with its shim.
 
+mod bind_mounts;
 mod dns;
 mod etc;
 pub(crate) mod factory;

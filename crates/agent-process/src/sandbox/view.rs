@@ -24,6 +24,7 @@ use regent_runtime::{FolderMount, StartSpec, folders};
 use rustix::fs::StatVfsMountFlags;
 use rustix::mount::MountPropagationFlags;
 
+use super::bind_mounts::MountTable;
 use super::plan::{Plan, User, View};
 use crate::layout::{LaunchRecord, SessionFolder};
 
@@ -69,8 +70,9 @@ impl View {
         }
 
         view.never_linked = NEVER_LINKED.map(PathBuf::from).into();
+        let table = MountTable::read()?;
         for secret in secrets {
-            view.keep_out(secret)?;
+            view.keep_out(secret, &table)?;
         }
 
         view.find_links();
@@ -105,30 +107,36 @@ impl View {
         Ok(())
     }
 
-    /// Rejects a secret that overlaps a mount, and lets no link lead into its folder. Call it after all mounts are known.
-    fn keep_out(&mut self, secret: &Path) -> io::Result<()> {
+    /// Rejects a secret that overlaps a mount under any of its paths, and lets no link lead into its folder. Call it after all mounts
+    /// are known.
+    fn keep_out(&mut self, secret: &Path, table: &MountTable) -> io::Result<()> {
         // A shared folder may appear later. The agent has resolved the part of its path that exists.
         let secret = if secret.exists() {
             resolve(secret)?
         } else {
             secret.to_owned()
         };
-        if let Some((source, _)) = self
-            .mounts
-            .iter()
-            .find(|(source, _)| folders::overlap(source, &secret))
-        {
-            return Err(io::Error::other(format!(
-                "sessions see {} and could read {}; move that to a place that they do not see, such as one in /var/lib or /srv",
-                source.display(),
-                secret.display()
-            )));
+        for path in table.paths_to(&secret) {
+            let mut sources = self.mounts.iter().map(|(source, _)| source);
+            if let Some(source) = sources.find(|source| folders::overlap(source, &path)) {
+                let bind_mount = if path == secret {
+                    String::new()
+                } else {
+                    format!(", which shares files with {} by a bind mount", secret.display())
+                };
+                return Err(io::Error::other(format!(
+                    "sessions see {} and could read {}{bind_mount}; move that to a place that they do not see, such as one in \
+                     /var/lib or /srv",
+                    source.display(),
+                    path.display()
+                )));
+            }
+            let folder = match path.parent() {
+                Some(parent) if path.is_file() => parent,
+                _ => path.as_path(),
+            };
+            self.never_linked.push(folder.to_owned());
         }
-        let folder = match secret.parent() {
-            Some(parent) if secret.is_file() => parent,
-            _ => secret.as_path(),
-        };
-        self.never_linked.push(folder.to_owned());
         Ok(())
     }
 
