@@ -230,8 +230,9 @@ impl SessionPages {
             .await?;
         headers::remove_from_response(host.cookie_name(), response.headers_mut());
         let mut response = viewed.respond(response);
-        // Operators are visitors, too.
-        if caller.user().ok() != Some(&session.user) {
+        // All users of a session can read what its programs get. An operator is such a user, too.
+        let is_owner = caller.user().ok() == Some(&session.user);
+        if !is_owner || session.options.shared_with.is_some() {
             headers::forbid_clipboard_reads(response.headers_mut());
         }
         Ok(response)

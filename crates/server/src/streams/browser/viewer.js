@@ -63,8 +63,8 @@ function noteInput(event) {
 }
 
 /**
- * Lets a guest paste into a remote screen. Such a page cancels the keys of a paste, and reads the clipboard itself. Nodes forbid
- * that for guests. So the paste must happen, and the read gets its content. This protects nothing; the header does.
+ * Lets users paste into a shared remote screen. Such a page cancels the keys of a paste, and reads the clipboard itself. Nodes
+ * forbid that. So the paste must happen, and the read gets its content. This protects nothing; the header does.
  */
 function answerReadsWithPastes(view) {
   let pasted = null;
@@ -87,7 +87,7 @@ function answerReadsWithPastes(view) {
     await new Promise((resolve) => setTimeout(resolve, PASTE_DELAY_MS));
     const content = pasted;
     pasted = null;
-    if (!content) throw new DOMException('a guest has to paste', 'NotAllowedError');
+    if (!content) throw new DOMException('the user has to paste', 'NotAllowedError');
     return content;
   };
   view.navigator.clipboard.readText = () => take().then((content) => (content.type === 'text/plain' ? content.text() : ''));

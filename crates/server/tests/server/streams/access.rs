@@ -65,6 +65,34 @@ async fn streams_end_with_their_session_or_agent() {
     tokio::join!(ends(false), ends(true));
 }
 
+/// Regression: the owner got the clipboard of her guests, and they got hers.
+#[tokio::test]
+async fn pages_of_a_shared_session_cannot_read_clipboards() {
+    let can_read_clipboard = async |site: &Site| {
+        let mut page = site.request("GET /", "").await;
+        let mut program = site.accept().await;
+        program.head().await;
+        program.send(CLOSING).await;
+        !page
+            .head()
+            .await
+            .contains("permissions-policy: clipboard-read=()")
+    };
+    let mut site = Site::start().await;
+    let user = json!({"username": "olga", "password": "a long password", "role": "operator"});
+    site.node.post("users", user).await.ok(201);
+    let token = site.node.post("tokens", json!({"user": "olga"})).await.ok(201);
+    assert!(can_read_clipboard(&site).await, "the owner, alone");
+
+    site.cookie = site.enter(token["token"].as_str().unwrap()).await;
+    assert!(!can_read_clipboard(&site).await, "a visitor");
+
+    let share = format!("{}/share", site.path());
+    site.node.post(&share, json!({"user": "olga"})).await.ok(200);
+    site.cookie = site.enter(TOKEN).await;
+    assert!(!can_read_clipboard(&site).await, "the owner, with guests");
+}
+
 #[tokio::test]
 async fn pages_close_when_role_share_or_group_ends() {
     let mut site = Site::start().await;
