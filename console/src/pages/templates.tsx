@@ -20,7 +20,7 @@ spec:
   displayName: Web server
   description: Serves the files of the session.
   category: Development
-  command: [sh, -c, 'exec python3 -m http.server "$PORT"']
+  command: [sh, -c, 'exec python3 -m http.server --bind 127.0.0.1 "$PORT"']
   ports:
     - {name: http, containerPort: 8080}
 `;
