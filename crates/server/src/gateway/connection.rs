@@ -453,7 +453,8 @@ impl Connection {
             }
             JoinResult::Rejected(Rejection::Superseded) => self.close(
                 CLOSE_TRY_LATER,
-                "a newer connection joined after this one was opened; connect again".to_owned(),
+                "a newer connection has joined, or another boot of the machine still leads; connect again"
+                    .to_owned(),
             ),
             // A close reason is short, so it only states when to reconnect.
             JoinResult::Rejected(Rejection::LeasesFrozen { for_ms, .. }) => self.close(

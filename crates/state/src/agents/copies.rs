@@ -100,7 +100,7 @@ pub(crate) fn refuse(txn: &mut Txn<'_>, op: &RefuseCopy) -> Applied {
     Ok(Outcome::Done)
 }
 
-/// Rejects a known copy. Otherwise forgets the refusals that have ended.
+/// Rejects a known copy, and lets another boot wait while it could be one. Otherwise forgets the refusals that have ended.
 pub(super) fn admit(txn: &Txn<'_>, agent: &mut Agent, op: &AgentConnected) -> Result<(), Rejection> {
     if op.is_refused_copy(agent) {
         return Err(Rejection::of_copy());
@@ -108,6 +108,13 @@ pub(super) fn admit(txn: &Txn<'_>, agent: &mut Agent, op: &AgentConnected) -> Re
     // The gateway has not pinged a connection that is newer than its socket. It does so at the next attempt.
     let is_unchecked = |other: &Connection| op.is_other_boot_than(other) && other.epoch.0 > op.since.0;
     if agent.connections.values().any(is_unchecked) {
+        return Err(Rejection::Superseded);
+    }
+    // One missed ping does not show that a boot has ended. The expiry of its lease must come first.
+    if agent
+        .leading()
+        .is_some_and(|leader| op.is_other_boot_than(leader))
+    {
         return Err(Rejection::Superseded);
     }
     let admitted = op.boots_since_admission(agent);

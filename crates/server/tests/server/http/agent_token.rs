@@ -176,6 +176,28 @@ async fn copy_of_a_machine_stays_out_until_it_gets_a_new_token() {
     );
 }
 
+/// Regression: a clone took over while its original was stalled for a second, and the original then counted as the copy.
+#[tokio::test(flavor = "multi_thread")]
+async fn other_boot_waits_while_a_silent_connection_leads() {
+    let node = Node::start().await;
+    let api = node.with_token(&Api::agent(&node, json!({ "agentId": "a" })).await);
+    let hello = |boots: &[&str]| json!({ "protocol": 3, "runtimeId": "r", "boots": boots });
+    // An agent without replicas leads at once.
+    let original = Replica::connect(&api, "a", "", &hello(&["first"])).await;
+
+    let refusal = attempt(&api, "a", "", &hello(&["second", "first"])).await;
+    assert!(refusal.contains("still leads"), "{refusal}");
+
+    // The refusal does not last, because the silence may be that of a reboot.
+    original.socket.close().await;
+    node.until("agents/a", "offline", |agent| agent["status"] == "offline")
+        .await;
+    assert_eq!(
+        attempt(&api, "a", "", &hello(&["second", "first"])).await,
+        "welcome"
+    );
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn status_names_a_replica_with_a_former_token() {
     let node = Node::start().await;
