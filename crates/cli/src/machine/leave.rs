@@ -101,7 +101,8 @@ pub(crate) async fn run(args: LeaveArgs) -> anyhow::Result<()> {
         Identity::Original => "This machine has left its cluster.",
         Identity::Copy => {
             "This machine was a copy of another one, and is now free to join. The cluster and the original are unchanged.\n\
-             The folders former-* have copies of the original's files and keys; delete them if you do not need them."
+             The folders former-* keep its files and the original's keys. Before you delete them, check that the other machine has \
+             the newest files."
         }
     })?;
     if has_node {

@@ -139,8 +139,8 @@ codes! {
     MirrorsMissing, "mirrors_missing", "cluster", Error, MAINTENANCE,
         "switch off no machine, and check that stores on two machines are online and have room";
     AgentCopied, "agent_copied", "agent", Error, NONE,
-        "run `regent leave` on the copy, or switch it off; to keep the copy instead, with its older files, switch the other \
-         machine off, and restart the copy with a new token from `regent agent token {id}`";
+        "if the refused machine is the copy, run `regent leave` on it, or switch it off; to keep it instead, switch the other one \
+         off, and restart its agent with a new token from `regent agent token {id}`";
     AgentOffline, "agent_offline", "agent", Error, RESTART,
         "start the agent or repair its network; if its machine is lost, run `regent agent lost {id}` and then `regent agent \
          delete {id}`; if it is empty and off on purpose, run `regent agent cordon {id}`";

@@ -56,7 +56,7 @@ fn copied(agent: &Agent, now: u64) -> Option<Finding> {
     addresses.sort_unstable();
     addresses.dedup();
     let mut message = format!(
-        "a copy of the machine of agent {} is refused at {}",
+        "a machine was copied, and the second one with agent {} is refused at {}",
         agent.id,
         addresses.join(", ")
     );

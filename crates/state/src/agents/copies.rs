@@ -60,7 +60,7 @@ impl Rejection {
     /// Returns the answer to a copy. It fits into the 120 bytes of a close frame.
     pub fn of_copy() -> Self {
         Self::WrongState(
-            "this machine is a copy of another one with this agent id; run `regent leave` here, or see the cluster's status".to_owned(),
+            "another machine with this agent id was first, and one is a copy of the other; follow `regent cluster status`".to_owned(),
         )
     }
 }
@@ -92,7 +92,7 @@ pub(crate) fn refuse(txn: &mut Txn<'_>, op: &RefuseCopy) -> Applied {
         txn.put_without_event(agent);
     } else {
         let reason = format!(
-            "refused a copy of its machine at {}, with token {}",
+            "refused a second machine at {}, with token {}",
             op.address, op.token
         );
         txn.put_with_reason(EventKind::AgentUpdated, agent, &reason);
