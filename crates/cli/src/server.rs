@@ -25,7 +25,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::lifeline::Lifeline;
-use crate::machine::identity::refuse_copied_node;
+use crate::machine::identity::{refuse_copied_node, watch_for_original};
 use crate::secrets;
 use crate::settings::required;
 use crate::shutdown_signals::ShutdownSignals;
@@ -75,13 +75,14 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitCode> {
     }
     raise_open_file_limit();
     let start = async {
-        refuse_copied_node(&data, node).await?;
-        Server::start(options)
+        let copy_check = refuse_copied_node(&data, node).await?;
+        let server = Server::start(options)
             .await
-            .with_context(|| format!("node {node} cannot start"))
+            .with_context(|| format!("node {node} cannot start"))?;
+        anyhow::Ok((server, copy_check))
     };
-    let server = tokio::select! {
-        server = start => server?,
+    let (server, copy_check) = tokio::select! {
+        started = start => started?,
         () = shutdown.received() => return Ok(ExitCode::SUCCESS),
         () = lifeline.ended() => return Ok(ExitCode::FAILURE),
     };
@@ -90,6 +91,8 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitCode> {
         never = notify_when_ready(&server, &data) => match never {},
         // Possible before the node is ready: a node that was removed while it was down fails immediately.
         reason = server.failed() => Some(reason),
+        // No graceful shutdown, in which the copy would speak for its original.
+        refusal = watch_for_original(&data, node, copy_check) => return Err(refusal),
         () = shutdown.received() => None,
         // `regent dev` was killed. Exit without a graceful shutdown.
         () = lifeline.ended() => return Ok(ExitCode::FAILURE),

@@ -92,6 +92,23 @@ def cloned_machine(network):
     eventually(m1.run, f'grep agent.online /var/log/regent/audit.log | grep -F {clone.address} | grep \'"tokenId":"\'')
 
 
+def clone_without_a_network(network):
+    """Regression: the node of a clone asked for its original only before it started."""
+    m1, m2, m3 = create_cluster(network)
+    clone = network.boot()
+    copy_identity(m3, clone)
+    clone.cut_off()
+    # With the listen addresses of its original, it could not start at all.
+    clone.run(f"sed -Ei '/^advertise/!s/{m3.address}/0.0.0.0/' /etc/regent/node.toml")
+    clone.run("systemctl start --no-block regent")
+    eventually(clone.run, "ss -Hltn sport = 8000 | grep .")
+
+    clone.connect()
+    eventually(clone.run, "journalctl -u regent | grep 'this machine is a copy'")
+    eventually(clone.run, "! ss -Hltn sport = 8000 | grep .")
+    eventually(assert_healthy, m1, m2, m3)
+
+
 def copy_identity(original, copy):
     """Copies the settings, the data and the store of a running machine."""
     folders = "etc/machine-id etc/regent etc/regent-agent var/lib/regent var/lib/regent-agent var/lib/regent-homes"

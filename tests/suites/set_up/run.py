@@ -19,6 +19,7 @@ cases.main(
     membership.first_session,
     membership.join_and_leave,
     membership.cloned_machine,
+    membership.clone_without_a_network,
     membership.destroyed_machine,
     membership.cut_off_machine,
     membership.restore,

@@ -21,6 +21,8 @@ const CHECKED_BOOT_FILE: &str = "checked-boot";
 /// Time for which the cluster can still name the former boot after a power cut. Exceeds the default timeout of heartbeats.
 const FORMER_BOOT_TIMEOUT: Duration = Duration::from_secs(40);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which a running node asks again, until the cluster sees it.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,10 +85,19 @@ pub(super) async fn check(
     Ok(Identity::Copy)
 }
 
-/// Keeps the node of a copy from starting. It would vote under the id of its original, with an older log.
+/// Result of [`refuse_copied_node`] for a node that may run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum CopyCheck {
+    /// The cluster has seen the node under this boot, or this machine cannot ask it.
+    Finished,
+    /// No member sees the node, here or elsewhere.
+    Open,
+}
+
+/// Fails for the node of a copy, and remembers that. It would vote under the id of its original, with an older log.
 ///
-/// Asks the cluster once in each boot, and remembers a refusal. A node that gets no answer starts, as it must after a power cut.
-pub(crate) async fn refuse_copied_node(data: &Path, node: NodeId) -> anyhow::Result<()> {
+/// A node that gets no answer may start, as it must after a power cut. [`watch_for_original`] then continues the check.
+pub(crate) async fn refuse_copied_node(data: &Path, node: NodeId) -> anyhow::Result<CopyCheck> {
     let marker = data.join(COPY_FILE);
     let refusal = || {
         anyhow!(
@@ -99,20 +110,21 @@ pub(crate) async fn refuse_copied_node(data: &Path, node: NodeId) -> anyhow::Res
     }
     let checked = data.join(CHECKED_BOOT_FILE);
     let Ok(boot) = boot_id() else {
-        return Ok(());
+        return Ok(CopyCheck::Finished);
     };
     if std::fs::read_to_string(&checked).is_ok_and(|last| last == boot) {
-        return Ok(());
+        return Ok(CopyCheck::Finished);
     }
     // A node that has never served has no login.
     let Ok(client) = cluster_client::connect_as_root(data) else {
-        return Ok(());
+        return Ok(CopyCheck::Finished);
     };
 
     let deadline = Instant::now() + FORMER_BOOT_TIMEOUT;
     loop {
         match place_of_node(&client, Some(node), &boot).await {
-            Place::Here | Place::Nowhere => break,
+            Place::Here => break,
+            Place::Nowhere => return Ok(CopyCheck::Open),
             Place::Elsewhere if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
             Place::Elsewhere | Place::SurelyElsewhere => {
                 files::write_synced(&marker, b"").with_context(refusal)?;
@@ -122,7 +134,19 @@ pub(crate) async fn refuse_copied_node(data: &Path, node: NodeId) -> anyhow::Res
     }
     // Without the file, the next start only asks again.
     let _ = files::write_synced(&checked, boot.as_bytes());
-    Ok(())
+    Ok(CopyCheck::Finished)
+}
+
+/// Repeats an open check while the node runs. Returns only for a copy, such as one that has got its network after the start.
+pub(crate) async fn watch_for_original(data: &Path, node: NodeId, mut check: CopyCheck) -> anyhow::Error {
+    while check == CopyCheck::Open {
+        sleep(RECHECK_INTERVAL).await;
+        match refuse_copied_node(data, node).await {
+            Ok(result) => check = result,
+            Err(refusal) => return refusal,
+        }
+    }
+    std::future::pending().await
 }
 
 /// Asks all members, because the node on a copy would describe itself.
