@@ -128,7 +128,12 @@ impl Disk {
         let measurements = stream::iter(targets).map(|target| async move {
             let started = Instant::now();
             let usage = measure(&*self.runtime, &target, MEASURE_TIMEOUT).await;
-            self.policy.lock().record_usage(&target, usage);
+            // The policy pairs each size with the free space. With an older figure, it would blame other programs for the bytes that
+            // this session has written since then.
+            let spaces = self.runtime.disk_space().await;
+            let mut policy = self.policy.lock();
+            policy.record_space(spaces);
+            policy.record_usage(&target, usage);
             started.elapsed()
         });
         let durations: Vec<_> = measurements.buffer_unordered(MAX_MEASUREMENTS).collect().await;
