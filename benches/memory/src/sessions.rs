@@ -3,9 +3,7 @@
 use regent_state::operation::{
     AgentConnected, CommandReport, CreateSession, CreateToken, InitCluster, RegisterAgent,
 };
-use regent_state::record::{
-    AgentFields, Capabilities, Capacity, Choices, Labels, Subject, Tags, TokenFields, WaiterLocation,
-};
+use regent_state::record::{Capabilities, Capacity, Choices, Labels, Subject, Tags, WaiterLocation};
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Request, State};
 use regent_types::{
     AgentId, ClusterId, CommandId, Epoch, NodeId, ReplicaName, Revision, SessionName, TemplateName, TokenId,
@@ -116,7 +114,6 @@ fn connect_agent(state: &mut State, admin: &Caller) -> (AgentId, Epoch) {
         allowed_groups: None,
         metadata: String::new(),
         capabilities: Capabilities::default(),
-        optional: AgentFields::default(),
     };
     apply(state, admin.clone(), Operation::RegisterAgent(register));
     let create = CreateToken {
@@ -128,7 +125,6 @@ fn connect_agent(state: &mut State, admin: &Caller) -> (AgentId, Epoch) {
         login: None,
         is_permanent: false,
         renewal_key: None,
-        optional: TokenFields::default(),
     };
     apply(state, admin.clone(), Operation::CreateToken(create));
     let connect = AgentConnected {

@@ -34,6 +34,9 @@ pub enum ProposeError {
         /// Size limit in bytes.
         limit: usize,
     },
+    /// The operation or its changes need a higher feature level than the cluster has. The write was not appended.
+    #[error("some nodes still run an older version; upgrade all nodes first")]
+    NeedsUpgrade,
     /// The write was sent, but no response arrived. It may have been applied, may be applied later, or may be
     /// lost.
     #[error("the outcome of the write is unknown")]
@@ -54,7 +57,7 @@ impl ProposeError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::NoLeader { .. } | Self::NoQuorum { .. } | Self::Busy | Self::Stopped(_) => true,
-            Self::TooLarge { .. } | Self::OutcomeUnknown => false,
+            Self::TooLarge { .. } | Self::NeedsUpgrade | Self::OutcomeUnknown => false,
         }
     }
 }

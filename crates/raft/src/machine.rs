@@ -209,7 +209,8 @@ impl StateMachine {
                 let bytes = &self.published.0.bytes_since_snapshot;
                 bytes.fetch_add(proposal.body.len() as u64, Relaxed);
                 if encode_result {
-                    reply = Bytes::from(encode_applied(&applied));
+                    let encoded = encode_applied(self.state.feature_level(), &applied);
+                    reply = Bytes::from(encoded.map_err(io::Error::other)?);
                 }
             }
         }

@@ -121,7 +121,8 @@ impl Proposals {
         request: &Request,
         deadline: Instant,
     ) -> Result<Proposed, ProposeError> {
-        let body = Bytes::from(request.encode());
+        let level = self.context.published.load().state.feature_level();
+        let body = Bytes::from(request.encode(level).map_err(|_| ProposeError::NeedsUpgrade)?);
         if body.len() > MAX_PROPOSAL {
             return Err(ProposeError::TooLarge {
                 size: body.len(),
@@ -137,6 +138,7 @@ impl Proposals {
             Err(ProposeError::NoQuorum { .. }) => "no_quorum",
             Err(ProposeError::Busy) => "busy",
             Err(ProposeError::TooLarge { .. }) => "too_large",
+            Err(ProposeError::NeedsUpgrade) => "needs_upgrade",
             Err(ProposeError::OutcomeUnknown) => "unknown",
             Err(ProposeError::Stopped(_)) => "stopped",
         };

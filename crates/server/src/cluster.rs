@@ -10,7 +10,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use rand::RngExt;
 use regent_raft::{Node, ProposeError, Proposed, ReadError, View};
-use regent_state::{Caller, FIRST_LEVEL, Operation, Request};
+use regent_state::{Caller, Operation, Request, supported_level};
 use regent_types::{NodeId, Time};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -50,9 +50,6 @@ pub(crate) enum ClusterError {
     Propose(#[from] ProposeError),
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// The operation needs a feature level that some members lack. Nothing was written.
-    #[error("some nodes still run an older version; upgrade all nodes first")]
-    UnsupportedLevel,
 }
 
 impl ClusterHandle {
@@ -82,7 +79,6 @@ impl ClusterHandle {
 
     /// Writes an operation and waits until it is applied.
     pub(crate) async fn propose(&self, request: Request) -> Result<Proposed, ClusterError> {
-        self.check_level(&request.operation).await?;
         let span = traces::propose();
         match self.try_propose(&request, REQUEST_DEADLINE).await {
             Ok(proposed) => {
@@ -112,11 +108,10 @@ impl ClusterHandle {
         request: &Request,
         timeout: Duration,
     ) -> Result<Proposed, ClusterError> {
-        self.check_level(&request.operation).await?;
         let deadline = Instant::now() + timeout;
         let mut backoff = MIN_RETRY_BACKOFF;
         loop {
-            let error = match self.node.propose(request, deadline).await {
+            let error = match self.propose_at_level(request, deadline).await {
                 Ok(proposed) => return Ok(proposed),
                 Err(error) => error,
             };
@@ -129,36 +124,38 @@ impl ClusterHandle {
         }
     }
 
-    /// Writes once, without checking the feature level.
+    /// Writes once.
     pub(crate) async fn try_propose(
         &self,
         request: &Request,
         timeout: Duration,
     ) -> Result<Proposed, ProposeError> {
-        let proposed = self.node.propose(request, Instant::now() + timeout).await?;
+        let proposed = self.propose_at_level(request, Instant::now() + timeout).await?;
         *self.progress.last_write.lock() = Some(Instant::now());
         Ok(proposed)
     }
 
-    /// Fails if the operation needs a feature level that some member does not support.
-    ///
-    /// If all members support it and only the cluster's own level is lower, waits until the leader has raised that. This
-    /// takes a few seconds after the cluster was created or its last node was upgraded.
-    async fn check_level(&self, operation: &Operation) -> Result<(), ClusterError> {
-        let level = operation.level();
-        let is_reached = || level <= self.node.view().state.feature_level().max(FIRST_LEVEL);
-        if is_reached() {
-            return Ok(());
+    /// Writes an operation. If it needs a feature level that all members support, waits until the leader has raised the level of
+    /// the cluster. This takes a few seconds after the cluster was created or its last node was upgraded.
+    async fn propose_at_level(&self, request: &Request, deadline: Instant) -> Result<Proposed, ProposeError> {
+        match self.node.propose(request, deadline).await {
+            Err(ProposeError::NeedsUpgrade) if self.reaches_own_level(deadline).await => {
+                self.node.propose(request, deadline).await
+            }
+            result => result,
         }
+    }
+
+    /// Waits until the cluster has the feature level of this program. Returns false if a member does not support it.
+    async fn reaches_own_level(&self, deadline: Instant) -> bool {
         let members = self.node.status().members.into_iter().map(|member| member.id);
-        if !self.all_support(members, level).await {
-            return Err(ClusterError::UnsupportedLevel);
+        if !self.all_support(members, supported_level()).await {
+            return false;
         }
         let mut applied = self.node.applied();
+        let is_reached = || self.node.view().state.feature_level() >= supported_level();
         let raised = async { while !is_reached() && applied.changed().await.is_ok() {} };
-        tokio::time::timeout(REQUEST_DEADLINE, raised)
-            .await
-            .map_err(|_| ClusterError::UnsupportedLevel)
+        tokio::time::timeout_at(deadline, raised).await.is_ok()
     }
 
     /// Returns whether all these nodes support a feature level. Asks each of them now, because a node may have been

@@ -19,8 +19,8 @@ use crate::limits::{MAX_AGENTS, cut};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{self, Permission};
 use crate::record::{
-    Agent, AgentFields, Audience, Capabilities, Capacity, Connection, ConnectionFields, HomeState, Labels,
-    Lease, RenewedBy, Scheduling, SessionState, SetByOperator, Subject, Usage, WaiterLocation,
+    Agent, Audience, Capabilities, Capacity, Connection, HomeState, Labels, Lease, RenewedBy, Scheduling,
+    SessionState, SetByOperator, Subject, Usage, WaiterLocation,
 };
 use crate::sessions::exclusive::PreviousAgent;
 use crate::sessions::loss_policy::is_restored_automatically;
@@ -54,14 +54,6 @@ pub struct RegisterAgent {
     /// JSON text.
     pub metadata: String,
     pub capabilities: Capabilities,
-    pub optional: AgentFields,
-}
-
-impl RegisterAgent {
-    /// Returns the feature level that its fields need.
-    pub(crate) fn level(&self) -> u32 {
-        self.optional.level().max(self.capabilities.optional.level())
-    }
 }
 
 /// Arguments of [`Operation::AgentConnected`](crate::Operation::AgentConnected).
@@ -200,7 +192,6 @@ fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
         is_low_on_disk: false,
         missing: BTreeSet::new(),
         is_shutting_down: false,
-        optional: AgentFields::default(),
     }
 }
 
@@ -361,7 +352,6 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
         token: op.token.clone(),
         address: op.address.clone(),
         boot: op.boots.first().cloned(),
-        optional: ConnectionFields::default(),
     };
     let was_online = agent.is_online();
     agent.is_lost = false;

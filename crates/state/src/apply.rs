@@ -135,7 +135,7 @@ mod tests {
     use super::*;
     use crate::meta::Leadership;
     use crate::operation::{InitCluster, PutTemplate};
-    use crate::record::{Manifest, Needs, TemplateFields, TemplateSettings};
+    use crate::record::{Manifest, Needs, TemplateSettings};
 
     fn init() -> Operation {
         Operation::InitCluster(InitCluster {
@@ -178,7 +178,6 @@ mod tests {
             create_only: false,
             if_match: None,
             settings: TemplateSettings::default(),
-            optional: TemplateFields::default(),
         }))
     }
 

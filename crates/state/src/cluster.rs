@@ -6,10 +6,10 @@ use std::sync::Arc;
 use regent_types::{ClusterId, NodeId, Revision, TokenId, UserName};
 use serde::{Deserialize, Serialize};
 
-use crate::level::FIRST_LEVEL;
+use crate::level::{FIRST_LEVEL, supported_level};
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{Cluster, ClusterFields, Quota, RecoveryKey, Restored, Role, User, UserFields};
+use crate::record::{Cluster, Quota, RecoveryKey, Restored, Role, User};
 use crate::state::State;
 use crate::store::tables::{AnyRecord, EventKind};
 use crate::store::txn::Txn;
@@ -73,7 +73,6 @@ impl State {
             memory: user.quota.memory.or(default.memory),
             disk: user.quota.disk.or(default.disk),
             gpu: user.quota.gpu.or(default.gpu),
-            optional: user.quota.optional,
         }
     }
 
@@ -97,7 +96,6 @@ pub(crate) fn init(txn: &mut Txn<'_>, op: &InitCluster) -> Applied {
         password_hash: op.password_hash.clone(),
         role: Role::Admin,
         quota: Quota::default(),
-        optional: UserFields::default(),
     };
     users::create(txn, &admin)?;
     txn.put_without_event(Cluster {
@@ -110,7 +108,6 @@ pub(crate) fn init(txn: &mut Txn<'_>, op: &InitCluster) -> Applied {
         awaiting_keyring: BTreeSet::new(),
         browser_access: None,
         default_quota: Quota::default(),
-        optional: ClusterFields::default(),
     });
     if let Some(token) = &op.token {
         tokens::insert_for_admin(txn, &op.admin, token, "the first admin token");
@@ -126,6 +123,10 @@ pub(crate) fn raise_level(txn: &mut Txn<'_>, feature_level: u32) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
     if feature_level <= txn.state().feature_level() {
         return Ok(Outcome::Stale);
+    }
+    if feature_level > supported_level() {
+        let why = format!("the leader does not support feature level {feature_level}");
+        return Err(Rejection::WrongState(why));
     }
     let mut cluster = Cluster::clone(&find(txn));
     cluster.feature_level = feature_level;

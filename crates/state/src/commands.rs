@@ -9,7 +9,7 @@ use std::sync::Arc;
 use regent_types::{AgentId, CommandId, Revision, SessionName, StartId};
 
 use crate::limits::{MAX_COMMANDS, MAX_COMMANDS_EACH, cut};
-use crate::record::{Action, Command, CommandFields, CommandState, Deadline, Payload, Session, Timestamp};
+use crate::record::{Action, Command, CommandState, Deadline, Payload, Session, Timestamp};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -96,7 +96,6 @@ pub(crate) fn queue(txn: &mut Txn<'_>, new: NewCommand) -> Arc<Command> {
         sent_at: None,
         acknowledged_at: None,
         changed: Revision(0),
-        optional: CommandFields {},
     };
     txn.put(EventKind::CommandCreated, command)
 }

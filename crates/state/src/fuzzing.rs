@@ -1,8 +1,9 @@
 //! Entry point for fuzz targets and property tests (`tests/decoders`) of the snapshot decoder. Not part of the public
 //! API.
 
+use crate::level::FIRST_LEVEL;
 use crate::state::State;
-use crate::store::codec::{self, FORMAT};
+use crate::store::codec;
 use crate::store::snapshot::{Item, StateDecoder, frame};
 
 /// Decodes length-prefixed snapshot items. Skips invalid ones and appends a matching trailer, so that the fuzzer gets
@@ -13,13 +14,13 @@ pub fn records(bytes: &[u8]) -> Option<State> {
     let _ = decoder.push(bytes);
     let _ = decoder.finish();
 
-    let mut whole = vec![FORMAT];
+    let mut whole = vec![codec::level_byte(FIRST_LEVEL)];
     let mut rest = bytes;
     while let Some((length, items)) = rest.split_first_chunk() {
         let length = usize::try_from(u32::from_le_bytes(*length)).unwrap_or(usize::MAX);
         let (item, after) = items.split_at(length.min(items.len()));
         rest = after;
-        if let Ok(read) = codec::read::<Item>(item)
+        if let Ok(read) = codec::read::<Item>(FIRST_LEVEL, item)
             && !matches!(read, Item::Trailer { .. })
         {
             whole.extend_from_slice(&u32::try_from(item.len()).ok()?.to_le_bytes());
@@ -30,7 +31,7 @@ pub fn records(bytes: &[u8]) -> Option<State> {
     decoder.push(&whole).ok()?;
     let (records, content) = decoder.expected_trailer();
     let mut trailer = Vec::new();
-    frame(&mut trailer, &Item::Trailer { records, content });
+    frame(&mut trailer, FIRST_LEVEL, &Item::Trailer { records, content });
     decoder.push(&trailer).ok()?;
     let state = decoder.finish().ok()?;
 

@@ -20,7 +20,7 @@ use regent_types::frame::HomeReport;
 use regent_types::{AgentId, Epoch, HomeId, HomeName, Revision, SessionName, TemplateName, UserId, UserName};
 use serde::{Deserialize, Serialize};
 
-use self::record::{Files, Home, HomeFields, HomeState, SessionHome};
+use self::record::{Files, Home, HomeState, SessionHome};
 use crate::commands::{self, NewCommand};
 use crate::limits::{
     ENDED_RETENTION_MS, MAX_HOMES, MAX_HOMES_EACH, MAX_SESSIONS_EACH, MAX_UNKNOWN_HOMES, ORPHAN_RETENTION_MS,
@@ -55,7 +55,6 @@ pub struct ReportedHome {
     pub user: UserName,
     pub template: TemplateName,
     pub is_persistent: bool,
-    pub optional: HomeFields,
 }
 
 impl From<HomeReport> for ReportedHome {
@@ -66,7 +65,6 @@ impl From<HomeReport> for ReportedHome {
             user: report.user,
             template: report.template,
             is_persistent: report.persistent,
-            optional: HomeFields::default(),
         }
     }
 }
@@ -334,7 +332,6 @@ pub(crate) fn report(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, homes: &[
             former_name: None,
             lost_owner: None,
             assignment: Revision(0),
-            optional: HomeFields::default(),
         };
         put(txn, home);
     }

@@ -18,7 +18,7 @@ use crate::limits::{MAX_LEASES, MAX_LEASES_EACH};
 use crate::meta::Leadership;
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{Agent, Lease, LeaseFields, RenewedBy, WaiterLocation};
+use crate::record::{Agent, Lease, RenewedBy, WaiterLocation};
 use crate::sessions::hosts;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -121,7 +121,6 @@ fn grant(
         ttl_ms,
         granted_at: txn.now(),
         renewed_by,
-        optional: LeaseFields::default(),
     };
     txn.put(EventKind::LeaseGranted, lease)
 }

@@ -1,15 +1,13 @@
 //! Feature levels: compatibility between the versions of a cluster's members.
 //!
-//! A node that cannot decode a log entry stops, and members that apply an entry differently diverge. So every new
-//! operation or rule has a feature level ([`Operation::level`]) and is used only once the cluster has reached that
-//! level. The level rises when all members support it. From then on, older versions refuse to start.
-//!
-//! [`Operation::level`]: crate::Operation::level
+//! A node that cannot decode a log entry stops. So each new field, variant or table has a feature level, and everything is
+//! encoded at the level of the cluster ([`regent_types::level`]). That level rises when all members support it. From then on,
+//! older versions refuse to start.
+
+pub use regent_types::level::FIRST_LEVEL;
 
 use crate::faults;
 
-/// Feature level of a new cluster.
-pub const FIRST_LEVEL: u32 = 1;
 /// Highest feature level that this version implements.
 pub(crate) const LATEST_LEVEL: u32 = FIRST_LEVEL;
 

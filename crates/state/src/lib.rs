@@ -69,7 +69,7 @@ pub mod record {
     pub use crate::templates::record::*;
     pub use crate::time::{Deadline, Timestamp};
     pub use crate::tokens::record::*;
-    pub use crate::usage::{Charge, Reservation, Usage, UsageFields};
+    pub use crate::usage::{Charge, Reservation, Usage};
     pub use crate::users::record::*;
 }
 
@@ -91,7 +91,7 @@ pub use prune::{EVENT_RETENTION_MS, IDEMPOTENCY_RETENTION_MS, MAX_PRUNED};
 pub use restore::{LEASE_FREEZE_MS, MAX_LINEAGE, RestoreError, RestorePlan, revision_at};
 pub use sessions::find::SessionFilter;
 pub use state::{MAX_DELIVERABLE, State};
-pub use store::codec::{CodecError, FORMAT, MAX_ENCODED};
+pub use store::codec::{CodecError, MAX_ENCODED};
 pub use store::events::Events;
 pub use store::events::{MAX_EVENT_BYTES, MAX_EVENTS};
 pub use store::idempotency::{MAX_RECORDED, MAX_RECORDED_BYTES, MAX_RECORDED_BYTES_EACH, MAX_RECORDED_EACH};

@@ -16,7 +16,7 @@ use crate::limits::MAX_TOKENS;
 use crate::members::{self, ADMIT_RETRY_TIMEOUT_MS, AdmitMember};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::Permission;
-use crate::record::{JoinScope, Member, Subject, TokenFields};
+use crate::record::{JoinScope, Member, Subject};
 use crate::sessions::hosts;
 use crate::state::State;
 use crate::store::tables::EventKind;
@@ -301,7 +301,6 @@ fn add_agent_token(
         login: None,
         is_permanent: false,
         renewal_key: None,
-        optional: TokenFields::default(),
     };
     tokens::insert(txn, &token, created_by)
 }

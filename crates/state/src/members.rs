@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{ApiToken, JoinScope, Member, MemberFields, Subject};
+use crate::record::{ApiToken, JoinScope, Member, Subject};
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
 use crate::store::txn::Txn;
@@ -91,7 +91,6 @@ pub(crate) fn new_member(txn: &Txn<'_>, op: &AdmitMember) -> Member {
         store: None,
         store_replaced_at: None,
         leaves_until: None,
-        optional: MemberFields::default(),
     }
 }
 

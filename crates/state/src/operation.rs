@@ -1,7 +1,6 @@
-//! Operations: the content of log entries, with the feature level and the handler of each.
+//! Operations: the content of log entries, with the handler of each.
 //!
-//! The encoding is positional, so variants are only appended. Arguments grow by optional fields; any other change is a new
-//! variant. A golden file in the tests holds one encoded example of each.
+//! The encoding is positional, so variants are only appended. A new variant or argument needs a feature level (`level`).
 
 #![allow(missing_docs, reason = "the names and types of most fields say everything")]
 
@@ -16,7 +15,7 @@ use regent_types::{
 };
 
 use crate::homes::saves::manifests::Manifest;
-use crate::level::{FIRST_LEVEL, LATEST_LEVEL, UnsupportedLevel, check_level};
+use crate::level::{LATEST_LEVEL, UnsupportedLevel, check_level};
 use crate::meta::{Caller, Idempotency, Leadership};
 use crate::outcome::Applied;
 use crate::record::{
@@ -34,7 +33,7 @@ pub use crate::agents::copies::RefuseCopy;
 pub use crate::agents::{AgentConnected, RegisterAgent};
 pub use crate::cluster::browser_access::FinishOrder;
 pub use crate::cluster::{AuditedRequest, InitCluster};
-pub use crate::commands::delivery::{CommandReport, OutcomeDetails, OutcomeFields};
+pub use crate::commands::delivery::{CommandReport, OutcomeDetails};
 pub use crate::commands::requests::CreateCommand;
 pub use crate::homes::saves::reports::{JobResult, ReportJob};
 pub use crate::homes::saves::requests::SaveRequest;
@@ -49,9 +48,9 @@ pub use crate::providers::names::NameClaim;
 pub use crate::providers::{SignIn, SignOut, VerifiedAccount};
 pub use crate::sessions::access::SessionAccess;
 pub use crate::sessions::create::CreateSession;
-pub use crate::sessions::reported::{ReportFields, ReportedSession, ReportedStart, ReportedState};
+pub use crate::sessions::reported::{ReportedSession, ReportedStart, ReportedState};
 pub use crate::sessions::reports::ReportSession;
-pub use crate::sessions::requests::{PatchFields, PatchSession, RequestFields, SessionOperation};
+pub use crate::sessions::requests::{PatchSession, SessionOperation};
 pub use crate::sessions::update::UpdateSession;
 pub use crate::templates::PutTemplate;
 pub use crate::tokens::CreateToken;
@@ -68,12 +67,18 @@ pub struct Request {
 }
 
 impl Request {
-    /// Encodes the content of a log entry.
-    pub fn encode(&self) -> Vec<u8> {
-        codec::encode(self)
+    /// Encodes the request. Fails if it needs a higher feature level.
+    pub fn encode(&self, level: u32) -> Result<Vec<u8>, CodecError> {
+        if let Operation::PutTemplate(op) = &self.operation
+            && faults::needs_next_level(&op.name)
+            && level <= LATEST_LEVEL
+        {
+            return Err(CodecError::AboveLevel(level));
+        }
+        codec::encode(level, self)
     }
 
-    /// Decodes the content of a log entry.
+    /// Decodes the output of [`Request::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         codec::decode(bytes)
     }
@@ -683,123 +688,5 @@ impl Operation {
             check_level(*level)?;
         }
         Ok(())
-    }
-
-    /// Returns the feature level that the operation needs. It must not be proposed in a cluster below that level: a
-    /// node that cannot decode a log entry stops.
-    pub fn level(&self) -> u32 {
-        match self {
-            Self::PutTemplate(op) if faults::needs_next_level(&op.name) => LATEST_LEVEL + 1,
-            Self::PutTemplate(op) => op.optional.level().max(op.settings.optional.level()),
-            Self::CreateSession(op) => op.choices.optional.level(),
-            Self::UpdateSession(op) => op.request.optional.level(),
-            Self::DeleteSession(op)
-            | Self::EndSession(op)
-            | Self::HibernateSession(op)
-            | Self::WakeSession(op)
-            | Self::StopHibernated(op)
-            | Self::RestartSession(op)
-            | Self::MoveSession(op) => op.optional.level(),
-            Self::PatchSession(op) => op.optional.level(),
-            Self::CommandCompleted { details, .. } | Self::CommandFailed { details, .. } => {
-                details.optional.level()
-            }
-            Self::ReportSession(op) => op.session.optional.level(),
-            Self::AgentConnected(op) => {
-                let reports = op.sessions.iter().flatten();
-                reports
-                    .map(|report| report.optional.level())
-                    .chain(op.registration.as_deref().map(RegisterAgent::level))
-                    .fold(FIRST_LEVEL, u32::max)
-            }
-            Self::RegisterAgent(op) => op.level(),
-            Self::RenewLogin(op) => op
-                .verified
-                .as_ref()
-                .map_or(FIRST_LEVEL, |verified| verified.account.optional.level()),
-            Self::SignIn(op) => op.verified.account.optional.level(),
-            Self::PutProvider(provider) => provider.optional.level(),
-            Self::CreateUser(op) => op.optional.level().max(op.quota.optional.level()),
-            Self::SetQuota { quota, .. } | Self::SetDefaultQuota(quota) => quota.optional.level(),
-            Self::CreateToken(token) | Self::EnrolAgent { token, .. } => token.optional.level(),
-            // Proposed only after all members have confirmed that they support the new level.
-            Self::RaiseFeatureLevel { .. }
-            | Self::InitCluster(_)
-            | Self::AccessSession { .. }
-            | Self::RevokeLease { .. }
-            | Self::DeleteUser { .. }
-            | Self::DeleteAgent { .. }
-            | Self::DeleteHome(_)
-            | Self::AssignHome { .. }
-            | Self::ReportHomes { .. }
-            | Self::HostTimedOut { .. }
-            | Self::DeclareAgentLost { .. }
-            | Self::AgentSilent { .. }
-            | Self::AgentHealth { .. }
-            | Self::PlaceQueued(_)
-            | Self::SessionOverdue { .. }
-            | Self::DeleteTemplate { .. }
-            | Self::SetPassword { .. }
-            | Self::HomeMeasured { .. }
-            | Self::SetStore { .. }
-            | Self::PrepareSave { .. }
-            | Self::ReportJob(_)
-            | Self::ReviewHome(_)
-            | Self::RequestSave(..)
-            | Self::ReportMirror(_)
-            | Self::TrashHome(_)
-            | Self::AdoptManifest(_)
-            | Self::StoreRead(_)
-            | Self::GiveUpStore(_)
-            | Self::RecoverAdmin(..)
-            | Self::JoinMachine(_)
-            | Self::NameFirstMachine { .. }
-            | Self::CreateRootToken { .. }
-            | Self::RedeemLink { .. }
-            | Self::SetFirstKeyring(..)
-            | Self::RotateKeys { .. }
-            | Self::ConfirmKeyring { .. }
-            | Self::SetBrowserAccess(_)
-            | Self::BeginOrder { .. }
-            | Self::FinishOrder(_)
-            | Self::AgentShuttingDown(..)
-            | Self::UndeleteHome(..)
-            | Self::ReviewRepositories(_)
-            | Self::RetireMember { .. }
-            | Self::SetRole { .. }
-            | Self::SetGroups { .. }
-            | Self::ShareSession { .. }
-            | Self::DeleteToken { .. }
-            | Self::SetScheduling { .. }
-            | Self::AgentDisconnected { .. }
-            | Self::AgentCapacity { .. }
-            | Self::CreateCommand(_)
-            | Self::CommandSent { .. }
-            | Self::CommandAcked(_)
-            | Self::CommandOverdue { .. }
-            | Self::CancelCommand { .. }
-            | Self::RetryCommand { .. }
-            | Self::AcquireLease { .. }
-            | Self::ReleaseLease { .. }
-            | Self::ForceReleaseLease { .. }
-            | Self::Prune
-            | Self::Unfreeze
-            | Self::Campaign(_)
-            | Self::Withdraw { .. }
-            | Self::EndLeases { .. }
-            | Self::ReleaseAbandoned { .. }
-            | Self::AdmitMember(_)
-            | Self::MemberMoved { .. }
-            | Self::RemoveMember { .. }
-            | Self::AuditedRequest(_)
-            | Self::CorrectTime { .. }
-            | Self::LinkAccounts(_)
-            | Self::SignOut(_)
-            | Self::EndRenewal(_)
-            | Self::RefuseCopy(_)
-            | Self::DeleteProvider { .. }
-            | Self::SetLeasePrefix { .. }
-            | Self::DeleteLeasePrefix { .. } => FIRST_LEVEL,
-        }
     }
 }

@@ -173,8 +173,8 @@ pub(crate) fn check_limit(count: usize, max: usize, what: &str) -> Result<(), Re
 }
 
 /// Encodes a result, so that the leader can return it to the node that proposed the operation.
-pub fn encode_applied(applied: &Applied) -> Vec<u8> {
-    codec::encode(applied)
+pub fn encode_applied(level: u32, applied: &Applied) -> Result<Vec<u8>, CodecError> {
+    codec::encode(level, applied)
 }
 
 /// Decodes a result.

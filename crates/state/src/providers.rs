@@ -13,8 +13,7 @@ use crate::limits::{MAX_PROVIDERS, MAX_TOKENS, MAX_USERS};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{self, Permission};
 use crate::record::{
-    IdentityProvider, ProviderAccount, Quota, RenewalKey, Role, Subject, Timestamp, TokenFields, Usage, User,
-    UserFields,
+    IdentityProvider, ProviderAccount, Quota, RenewalKey, Role, Subject, Timestamp, Usage, User,
 };
 use crate::state::State;
 use crate::store::tables::EventKind;
@@ -141,7 +140,6 @@ pub(crate) fn sign_in(txn: &mut Txn<'_>, op: &SignIn) -> Applied {
         login: Some(String::new()),
         is_permanent: false,
         renewal_key: op.renewal_key,
-        optional: TokenFields::default(),
     };
     // First, because it can still reject the operation.
     let created = tokens::insert(txn, &token, None)?;
@@ -236,7 +234,6 @@ impl VerifiedAccount {
             created_at: Timestamp(state.now()),
             changed: state.revision(),
             account: None,
-            optional: UserFields::default(),
         })
     }
 }

@@ -25,12 +25,10 @@ use regent_types::{ClusterId, LeaseName, NodeId, Revision, TokenId, UserName};
 
 use crate::actor::Actor;
 use crate::leases::queue;
+use crate::level::supported_level;
 use crate::meta::{Leadership, Meta};
 use crate::outcome::Outcome;
-use crate::record::{
-    Cluster, Lease, Member, MemberFields, RecoveryKey, Restored, RestoredFields, Role, StateVersion, Subject,
-    User,
-};
+use crate::record::{Cluster, Lease, Member, RecoveryKey, Restored, Role, StateVersion, Subject, User};
 use crate::sessions::exclusive::{self, PreviousAgent};
 use crate::sessions::hosts;
 use crate::state::State;
@@ -193,6 +191,8 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
     let awaited_stores = txn.state().stores_to_await(plan.recovery_key.as_ref());
     let mut cluster = old.clone();
     cluster.id = plan.cluster.clone();
+    // The only member runs this program, whose rules may need all its fields.
+    cluster.feature_level = supported_level();
     // The operator's key may be from after the backup. Only with that can the cluster read the later saves.
     if let Some(given) = &plan.recovery_key
         && old.recovery_key.as_ref().is_none_or(|own| given.includes(own))
@@ -222,7 +222,6 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
         awaited_stores,
         finished_stores: BTreeSet::new(),
         deleted_homes: BTreeSet::new(),
-        optional: RestoredFields::default(),
     };
     txn.put(EventKind::ClusterRestored, restored);
     // A node that is recovered in place still shares its machine with the agent of that name.
@@ -245,7 +244,6 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
         store: None,
         store_replaced_at: None,
         leaves_until: None,
-        optional: MemberFields::default(),
     };
     txn.put_with_reason(EventKind::MemberAdded, member, REASON);
 }

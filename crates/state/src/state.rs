@@ -17,6 +17,7 @@ use regent_types::{
 
 use crate::actor::Identity;
 use crate::event::EventId;
+use crate::level::FIRST_LEVEL;
 use crate::outcome::Rejection;
 use crate::record::{
     Agent, ApiToken, Candidate, Cluster, Command, LeasePrefix, Restored, Role, Session, Subject, User,
@@ -142,9 +143,10 @@ impl State {
         self.cluster().map(|cluster| &cluster.id)
     }
 
-    /// Returns the feature level of the cluster, or 0 before the first operation.
+    /// Returns the feature level of the cluster, at which everything is encoded.
     pub fn feature_level(&self) -> u32 {
-        self.cluster().map_or(0, |cluster| cluster.feature_level)
+        self.cluster()
+            .map_or(FIRST_LEVEL, |cluster| cluster.feature_level)
     }
 
     /// Returns the sessions of an agent, including ended ones.

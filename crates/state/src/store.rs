@@ -9,7 +9,6 @@ pub(crate) mod digest;
 pub(crate) mod events;
 pub(crate) mod idempotency;
 pub(crate) mod index;
-pub(crate) mod optional;
 pub(crate) mod recent;
 pub(crate) mod record;
 pub(crate) mod snapshot;

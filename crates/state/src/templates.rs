@@ -8,7 +8,7 @@ use crate::homes;
 use crate::limits::{MAX_ICONS, MAX_MANIFEST, MAX_TEMPLATES};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit, check_revision};
 use crate::policy::Permission;
-use crate::record::{Manifest, Template, TemplateFields, TemplateSettings};
+use crate::record::{Manifest, Template, TemplateSettings};
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 use crate::time::Timestamp;
@@ -32,7 +32,6 @@ pub struct PutTemplate {
     /// Reject if the template has changed since this revision.
     pub if_match: Option<Revision>,
     pub settings: TemplateSettings,
-    pub optional: TemplateFields,
 }
 
 impl PutTemplate {
@@ -81,7 +80,6 @@ impl PutTemplate {
             version: Revision(0),
             settings,
             first_lock,
-            optional: self.optional.clone(),
         })
     }
 }

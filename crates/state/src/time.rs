@@ -7,7 +7,6 @@
 
 use std::cmp::Ordering;
 
-use arcstr::ArcStr;
 use regent_types::Time;
 use serde::{Deserialize, Serialize};
 
@@ -119,10 +118,3 @@ impl<T: Correct> Correct for Vec<T> {
         }
     }
 }
-
-// `optional_fields!` corrects each of its fields, so types without times need the trait, too.
-impl Correct for ArcStr {}
-impl Correct for String {}
-impl Correct for bool {}
-impl Correct for u32 {}
-impl Correct for u64 {}

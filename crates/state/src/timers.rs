@@ -10,7 +10,7 @@ use regent_types::{CommandId, Revision, SessionName};
 use crate::commands::delivery;
 use crate::homes::saves::SavedHome;
 use crate::limits::MAX_PREFETCHES;
-use crate::operation::{Operation, RequestFields, SessionOperation};
+use crate::operation::{Operation, SessionOperation};
 use crate::record::{AfterStop, Agent, Session, SessionState, SessionTimer, Timestamp};
 use crate::sessions::hosts::{self, DrainStep};
 use crate::sessions::{overdue, transfers};
@@ -251,7 +251,6 @@ impl Search<'_> {
             empty_home: false,
             id: None,
             from_save: false,
-            optional: RequestFields::default(),
         }
     }
 

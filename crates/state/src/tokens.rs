@@ -14,7 +14,7 @@ use crate::agents;
 use crate::limits::MAX_TOKENS;
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::Permission;
-use crate::record::{ApiToken, JoinScope, RenewalKey, Role, Subject, TokenFields, User};
+use crate::record::{ApiToken, JoinScope, RenewalKey, Role, Subject, User};
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
 use crate::store::txn::Txn;
@@ -52,7 +52,6 @@ pub struct CreateToken {
     /// See [`ApiToken::is_permanent`].
     pub is_permanent: bool,
     pub renewal_key: Option<RenewalKey>,
-    pub optional: TokenFields,
 }
 
 impl State {
@@ -109,7 +108,6 @@ fn admin_token(
         root_of: None,
         renewal_key: None,
         renewed_at: None,
-        optional: TokenFields::default(),
     }
 }
 
@@ -251,7 +249,6 @@ pub(crate) fn insert(txn: &mut Txn<'_>, op: &CreateToken, created_by: Option<Use
         root_of: None,
         renewal_key: op.renewal_key,
         renewed_at: None,
-        optional: op.optional.clone(),
     };
     Ok(txn.put(EventKind::TokenCreated, token).into())
 }

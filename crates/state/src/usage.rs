@@ -1,6 +1,5 @@
 //! Resources in use, which count against the quota of a user and the capacity of an agent.
 
-use crate::store::optional::optional_fields;
 use regent_types::{AgentId, UserId, UserName};
 use serde::{Deserialize, Serialize};
 
@@ -17,14 +16,6 @@ pub struct Usage {
     pub memory: u64,
     /// Number of GPUs.
     pub gpu: u32,
-    /// Optional fields.
-    pub optional: UsageFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`Usage`].
-    #[derive(Copy)]
-    UsageFields {}
 }
 
 impl Usage {
@@ -42,7 +33,6 @@ impl Usage {
             cpu: self.cpu.saturating_add(other.cpu),
             memory: self.memory.saturating_add(other.memory),
             gpu: self.gpu.saturating_add(other.gpu),
-            optional: UsageFields::default(),
         }
     }
 
@@ -55,7 +45,6 @@ impl Usage {
             cpu: self.cpu.saturating_sub(other.cpu),
             memory: self.memory.saturating_sub(other.memory),
             gpu: self.gpu.saturating_sub(other.gpu),
-            optional: UsageFields::default(),
         }
     }
 }
@@ -81,7 +70,6 @@ impl From<Reservation> for Usage {
             cpu: reserved.cpu.into(),
             memory: reserved.memory,
             gpu: reserved.gpu.into(),
-            optional: UsageFields::default(),
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::limits::{MAX_LIVE_EACH, MAX_USERS};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{self, Permission};
 use crate::providers::names::is_generated;
-use crate::record::{ProviderAccount, Quota, Role, Subject, Usage, User, UserFields};
+use crate::record::{ProviderAccount, Quota, Role, Subject, Usage, User};
 use crate::sessions::requests::{Ending, stop_live};
 use crate::state::State;
 use crate::store::tables::EventKind;
@@ -29,7 +29,6 @@ pub struct CreateUser {
     pub password_hash: Option<String>,
     pub role: Role,
     pub quota: Quota,
-    pub optional: UserFields,
 }
 
 /// Creates a user.
@@ -55,7 +54,6 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateUser) -> Applied {
         created_at: txn.now(),
         changed: txn.revision(),
         account: None,
-        optional: op.optional.clone(),
     };
     Ok(txn.put(EventKind::UserCreated, user).into())
 }

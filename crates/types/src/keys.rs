@@ -1,6 +1,6 @@
 //! The certificate authority (CA) of a cluster whose nodes issue their own certificates.
 //!
-//! The replicated state also stores [`CertificateWithKey`] and [`Keyring`], so their fields must not change.
+//! The replicated state also stores [`CertificateWithKey`] and [`Keyring`], so a new field needs a [level](crate::level).
 
 use std::fmt;
 

@@ -21,6 +21,7 @@ pub mod image;
 pub mod keys;
 pub mod lease;
 mod lenient;
+pub mod level;
 mod log_time;
 pub mod machine;
 pub mod observe;

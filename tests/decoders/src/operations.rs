@@ -6,11 +6,10 @@
 use std::collections::BTreeMap;
 
 use regent_state::operation::{AgentConnected, CreateCommand, CreateSession, InitCluster, RegisterAgent};
-use regent_state::record::{
-    Action, AgentFields, Capabilities, Capacity, CapacityFields, Choices, Resources, WaiterLocation,
-};
+use regent_state::record::{Action, Capabilities, Capacity, Choices, Resources, WaiterLocation};
 use regent_state::{
-    Caller, Leadership, Meta, Operation, Request, State, StateDecoder, decode_applied, encode_applied,
+    Caller, FIRST_LEVEL, Leadership, Meta, Operation, Request, State, StateDecoder, decode_applied,
+    encode_applied,
 };
 use regent_types::{
     AgentId, ClusterId, CommandId, NodeId, ReplicaName, Revision, SessionName, TokenId, UserName,
@@ -36,7 +35,7 @@ pub(crate) fn apply(bytes: &[u8]) {
         let Ok(request) = Request::decode(request) else {
             continue;
         };
-        let encoded = request.encode();
+        let encoded = request.encode(FIRST_LEVEL).expect("it has this level");
         assert_eq!(Request::decode(&encoded).ok().as_ref(), Some(&request));
         log.apply(&request);
         if let Err(error) = log.state.check() {
@@ -45,14 +44,14 @@ pub(crate) fn apply(bytes: &[u8]) {
     }
     log.snapshot();
     if let Ok(applied) = decode_applied(bytes) {
-        let again = encode_applied(&applied);
+        let again = encode_applied(FIRST_LEVEL, &applied).expect("it has this level");
         assert_eq!(decode_applied(&again).ok(), Some(applied));
     }
 }
 
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let one = |request: &Request| {
-        let encoded = request.encode();
+        let encoded = request.encode(FIRST_LEVEL).expect("it has this level");
         let length = u16::try_from(encoded.len()).expect("samples are short");
         [&length.to_le_bytes()[..], &[1], &encoded].concat()
     };
@@ -91,7 +90,7 @@ impl Log {
             at: self.now,
         };
         let applied = self.state.apply(&meta, request);
-        let encoded = encode_applied(&applied);
+        let encoded = encode_applied(FIRST_LEVEL, &applied).expect("it has this level");
         assert_eq!(decode_applied(&encoded).ok(), Some(applied));
     }
 
@@ -135,14 +134,12 @@ fn requests() -> Vec<Request> {
             cpu: Some(8_000),
             memory: None,
             gpu: None,
-            optional: CapacityFields::default(),
         },
         labels: BTreeMap::new(),
         allowed_users: None,
         allowed_groups: None,
         metadata: String::new(),
         capabilities: Capabilities::default(),
-        optional: AgentFields::default(),
     };
     let connected = AgentConnected {
         agent: agent(),

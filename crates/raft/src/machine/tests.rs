@@ -15,8 +15,8 @@ use openraft::raft::{
 use openraft::storage::RaftLogStorage;
 use openraft::testing::log::{StoreBuilder, Suite};
 use regent_state::operation::{InitCluster, PutTemplate};
-use regent_state::record::{Manifest, Needs, TemplateFields, TemplateSettings};
-use regent_state::{Caller, Operation, decode_applied};
+use regent_state::record::{Manifest, Needs, TemplateSettings};
+use regent_state::{Caller, FIRST_LEVEL, Operation, decode_applied};
 use regent_types::{ClusterId, TemplateName, UserName};
 use tempfile::TempDir;
 
@@ -103,13 +103,12 @@ pub(crate) fn request(number: u64, len: usize) -> Request {
             create_only: false,
             if_match: None,
             settings: TemplateSettings::default(),
-            optional: TemplateFields::default(),
         })),
     }
 }
 
 pub(crate) fn entry(index: u64, len: usize) -> Entry {
-    let body = Bytes::from(request(index, len).encode());
+    let body = Bytes::from(request(index, len).encode(FIRST_LEVEL).unwrap());
     let log_id = LogId {
         leader_id: LeaderId { term: 1, node_id: 1 },
         index,
@@ -309,7 +308,7 @@ async fn single_node_restores_its_state_after_restart() {
 
     for round in 0..10 {
         let proposals = (1..=50).map(|i| {
-            let body = Bytes::from(request(round * 50 + i, 300).encode());
+            let body = Bytes::from(request(round * 50 + i, 300).encode(FIRST_LEVEL).unwrap());
             Proposal {
                 at: 1_000 + round,
                 body,

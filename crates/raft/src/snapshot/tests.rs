@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use regent_state::{Leadership, Meta, Operation, Request, State, supported_level};
+use regent_state::{Leadership, Meta, State, supported_level};
 use regent_types::{NodeId, Revision};
 
 use super::store::RestoredSnapshot;
@@ -193,20 +193,15 @@ fn snapshot_of_a_higher_feature_level_is_refused_and_kept() {
     let data = tempfile::tempdir().unwrap();
     let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap();
     store.write(&state(5, 10), &meta(5)).unwrap();
-    let mut newer = state(10, 10);
-    let raise = Request {
-        operation: Operation::RaiseFeatureLevel {
-            level: supported_level() + 1,
-        },
-        ..request(11, 10)
-    };
-    let at = Meta {
-        revision: Revision(11),
-        leadership: Leadership::default(),
-        at: 11,
-    };
-    newer.apply(&at, &raise).unwrap();
-    store.write(&newer, &meta(11)).unwrap();
+    store.write(&state(10, 10), &meta(10)).unwrap();
+    let newest = files(data.path(), "snapshot").into_iter().max().unwrap();
+    let mut bytes = fs::read(&newest).unwrap();
+    // The level is the first byte of the header's body.
+    let length = u32::from_le_bytes(bytes[10..14].try_into().unwrap()) as usize;
+    bytes[18] = u8::try_from(supported_level() + 1).unwrap();
+    let checksum = format::header_checksum(format::VERSION, &bytes[18..18 + length]);
+    bytes[14..18].copy_from_slice(&checksum.to_le_bytes());
+    fs::write(newest, bytes).unwrap();
 
     let error = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap_err();
     assert!(matches!(error, SnapshotError::Level(_)), "{error}");

@@ -345,7 +345,7 @@ async fn cluster_time_is_consistent_and_monotonic() -> Test {
 async fn diverged_node_stops_serving() -> Test {
     use regent_raft::Alarm;
     use regent_state::operation::PutTemplate;
-    use regent_state::record::{Manifest, Needs, TemplateFields, TemplateSettings};
+    use regent_state::record::{Manifest, Needs, TemplateSettings};
     use regent_state::{Operation, Request};
     use regent_types::TemplateName;
 
@@ -366,7 +366,6 @@ async fn diverged_node_stops_serving() -> Test {
         create_only: false,
         if_match: None,
         settings: TemplateSettings::default(),
-        optional: TemplateFields::default(),
     }));
     let request = Request {
         operation: put,

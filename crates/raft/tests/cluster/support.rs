@@ -15,7 +15,6 @@ use regent_raft::{
 };
 use regent_state::Idempotency;
 use regent_state::operation::{CreateUser, InitCluster};
-use regent_state::record::UserFields;
 use regent_state::{Caller, Operation, Request};
 use regent_types::{NodeId, TokenId, UserName};
 use tempfile::TempDir;
@@ -314,7 +313,6 @@ pub(crate) fn make_user(name: &str) -> Request {
             password_hash: Some("$test$".to_owned()),
             role: regent_state::record::Role::User,
             quota: regent_state::record::Quota::default(),
-            optional: UserFields::default(),
         }),
     }
 }

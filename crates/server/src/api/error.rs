@@ -234,6 +234,7 @@ impl From<ProposeError> for ApiError {
             ProposeError::NoQuorum { reachable } => no_quorum(text, &reachable),
             ProposeError::Busy => Self::busy(text, RETRY_AFTER_BUSY),
             ProposeError::TooLarge { .. } => Self::new(Code::TooLarge, text),
+            ProposeError::NeedsUpgrade => Self::new(Code::WrongState, text),
             ProposeError::OutcomeUnknown => Self::new(
                 Code::OutcomeUnknown,
                 "the write was sent to the leader, but its outcome is unknown: it may or may not have been executed; retry it \
@@ -261,7 +262,6 @@ impl From<ClusterError> for ApiError {
         match error {
             ClusterError::Propose(error) => error.into(),
             ClusterError::Read(error) => error.into(),
-            ClusterError::UnsupportedLevel => Self::new(Code::WrongState, error.to_string()),
         }
     }
 }

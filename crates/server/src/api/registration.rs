@@ -29,7 +29,6 @@ pub(crate) fn parse(body: api::RegisterAgent) -> Result<RegisterAgent> {
         capacity: validate::capacity(&body.capacity)?,
         metadata: validate::json("metadata", &body.metadata)?,
         capabilities: capabilities(body.capabilities.unwrap_or_default(), body.folders),
-        optional: record::AgentFields::default(),
         id: body.agent_id,
         platform: body.platform,
         region: body.region,
@@ -61,6 +60,5 @@ fn capabilities(reported: api::Capabilities, folders: Vec<String>) -> record::Ca
         shared_storage: reported.shared_storage,
         machine: reported.saves_on.map(regent_state::limits::cut),
         folders: folders.into_iter().collect(),
-        optional: record::CapabilityFields::default(),
     }
 }

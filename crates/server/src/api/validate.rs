@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use regent_state::record::{self, Capacity, CapacityFields, Quota, QuotaFields, Role};
+use regent_state::record::{self, Capacity, Quota, Role};
 use regent_types::duration::HumanDuration;
 use regent_types::session::{Placement, Resources};
 use regent_types::{agent, auth};
@@ -150,7 +150,6 @@ pub(crate) fn capacity(capacity: &agent::Capacity) -> Result<Capacity> {
             MAX_MEMORY,
         )?,
         gpu: capacity.gpu,
-        optional: CapacityFields::default(),
     })
 }
 
@@ -184,7 +183,6 @@ pub(crate) fn quota(field: &str, quota: &auth::Quota) -> Result<Quota> {
             MAX_MEMORY,
         )?,
         gpu: quota.gpu,
-        optional: QuotaFields::default(),
     })
 }
 

@@ -6,9 +6,7 @@
 use std::collections::BTreeMap;
 
 use regent_state::operation::{Campaign, CreateCommand, InitCluster, RegisterAgent};
-use regent_state::record::{
-    Action, AgentFields, Capabilities, Capacity, CapacityFields, CommandState, WaiterLocation,
-};
+use regent_state::record::{Action, Capabilities, Capacity, CommandState, WaiterLocation};
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Rejection, Request, State};
 use regent_types::frame::{MAX_FRAME, ServerFrame};
 use regent_types::{AgentId, ClusterId, CommandId, NodeId, ReplicaName, Revision, Time, TokenId, UserName};
@@ -107,14 +105,12 @@ impl FuzzCluster {
                 cpu: Some(8_000),
                 memory: None,
                 gpu: None,
-                optional: CapacityFields::default(),
             },
             labels: BTreeMap::new(),
             allowed_users: None,
             allowed_groups: None,
             metadata: "{}".to_owned(),
             capabilities: Capabilities::default(),
-            optional: AgentFields::default(),
         };
         cluster
             .propose_as_admin(Operation::RegisterAgent(register))
@@ -147,7 +143,10 @@ impl FuzzCluster {
             operation,
         };
         // Requests pass through the log in encoded form.
-        let request = Request::decode(&request.encode()).expect("what was encoded decodes");
+        let encoded = request
+            .encode(self.state.feature_level())
+            .expect("the level has all operations");
+        let request = Request::decode(&encoded).expect("what was encoded decodes");
         self.state.apply(&meta, &request)
     }
 

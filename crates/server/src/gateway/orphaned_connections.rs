@@ -71,7 +71,7 @@ fn without_socket(
 mod tests {
     use super::*;
     use regent_state::operation::{AgentConnected, InitCluster, RegisterAgent};
-    use regent_state::record::{AgentFields, Capabilities, Capacity, WaiterLocation};
+    use regent_state::record::{Capabilities, Capacity, WaiterLocation};
     use regent_state::{Caller, Leadership, Meta, Request};
     use regent_types::{ClusterId, CommandId, Revision, TokenId, UserName};
 
@@ -115,7 +115,6 @@ mod tests {
                 allowed_groups: None,
                 metadata: "{}".to_owned(),
                 capabilities: Capabilities::default(),
-                optional: AgentFields::default(),
             }),
         );
         for (replica, node) in [("here", 1), ("gone", 1), ("elsewhere", 2)] {

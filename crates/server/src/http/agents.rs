@@ -12,7 +12,7 @@ use axum::http::{Request, StatusCode};
 use axum::response::Response;
 use futures::future::join_all;
 use regent_state::operation::{CreateCommand, CreateToken};
-use regent_state::record::{self, Scheduling, Subject, TokenFields};
+use regent_state::record::{self, Scheduling, Subject};
 use regent_state::{Caller, Operation, Permission, Request as Proposal};
 use regent_types::agent as api;
 use regent_types::auth::ApiToken;
@@ -255,7 +255,6 @@ pub(super) async fn token(
         login: None,
         is_permanent: false,
         renewal_key: None,
-        optional: TokenFields::default(),
     };
     let token_hash = ids::secret_hash(&crate::auth::caller::bearer_token(request.headers())?);
     let is_join_token = |state: &regent_state::State| {

@@ -200,7 +200,7 @@ pub(super) fn view(record: &record::Command) -> api::Command {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use regent_state::record::{CommandFields, Deadline, Timestamp};
+    use regent_state::record::{Deadline, Timestamp};
 
     fn command_record(state: CommandState, last_error: Option<&str>) -> record::Command {
         record::Command {
@@ -223,7 +223,6 @@ mod tests {
             sent_at: None,
             acknowledged_at: None,
             changed: Revision(1),
-            optional: CommandFields::default(),
         }
     }
 

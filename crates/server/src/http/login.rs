@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, Request, StatusCode};
 use axum::response::Response;
 use regent_state::operation::CreateToken;
-use regent_state::record::{self, JoinScope, RenewalKey, Subject, TokenFields};
+use regent_state::record::{self, JoinScope, RenewalKey, Subject};
 use regent_state::{Operation, Rejection};
 use regent_types::auth as api;
 use regent_types::{Code, UserName};
@@ -82,7 +82,6 @@ pub(super) async fn login(
         login: Some(hash),
         is_permanent: false,
         renewal_key,
-        optional: TokenFields::default(),
     };
     let done = match Committed::from_proposal(app.propose_own(Operation::CreateToken(operation)).await?) {
         Ok(done) => done,

@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::operation::{LinkAccounts, LinkedUsers};
-use regent_state::record::{self, ClientSecret, ProviderFields};
+use regent_state::record::{self, ClientSecret};
 use regent_state::{Operation, Outcome, Permission};
 use regent_tls::Trust;
 use regent_types::provider as api;
@@ -90,7 +90,6 @@ pub(super) async fn put(
         changed: Revision(0),
         device_client_secret,
         rules,
-        optional: ProviderFields::default(),
     };
     let done = request.propose(Operation::PutProvider(record)).await?;
     let body = view(done.record::<record::IdentityProvider>()?)?;

@@ -119,7 +119,7 @@ pub(super) fn drain(state: &State, agent: &Agent) -> DrainStatus {
 #[cfg(test)]
 mod tests {
     use regent_state::operation::{InitCluster, RegisterAgent};
-    use regent_state::record::{AgentFields, Capabilities, Capacity, Scheduling};
+    use regent_state::record::{Capabilities, Capacity, Scheduling};
     use regent_state::{Caller, Leadership, Meta, Operation, Request};
     use regent_types::{AgentId, ClusterId, NodeId, Revision, UserName};
 
@@ -159,7 +159,6 @@ mod tests {
             allowed_groups: None,
             metadata: "{}".to_owned(),
             capabilities: Capabilities::default(),
-            optional: AgentFields::default(),
         };
         let mut leader = State::new();
         apply(&mut leader, Operation::InitCluster(init));

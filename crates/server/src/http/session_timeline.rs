@@ -152,7 +152,7 @@ fn by(text: String, event: &Event) -> String {
 mod tests {
     use std::sync::Arc;
 
-    use regent_state::record::{Manifest, Needs, Reservation, SessionFields, Tags};
+    use regent_state::record::{Manifest, Needs, Reservation, Tags};
     use regent_types::UserId;
 
     use super::*;
@@ -187,7 +187,6 @@ mod tests {
             history: None,
             is_deleted: false,
             drain_deadline: None,
-            optional: SessionFields::default(),
         }
     }
 

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use regent_state::operation::{CreateSession, PatchFields, PatchSession, RequestFields, SessionOperation};
+use regent_state::operation::{CreateSession, PatchSession, SessionOperation};
 use regent_state::record::{self, Choices};
 use regent_state::{Operation, Outcome, Permission, RecordKind, Rejection, SessionFilter};
 use regent_types::session::{self as api, SessionState, WhenFull};
@@ -330,7 +330,6 @@ pub(super) async fn patch(
         tags: body.tags.map(Into::into),
         idle_timeout,
         max_duration,
-        optional: PatchFields {},
     };
     let done = request.propose(Operation::PatchSession(operation)).await?;
     session_reply(&request.app, StatusCode::OK, &done)
@@ -430,7 +429,6 @@ fn action(name: SessionName, id: Option<SessionId>) -> SessionOperation {
         id,
         empty_home: false,
         from_save: false,
-        optional: RequestFields::default(),
     }
 }
 

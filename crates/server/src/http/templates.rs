@@ -229,9 +229,7 @@ async fn put_manifest(
             forbids_exec: spec.allow_exec == Some(false),
             saves: save_rules(spec)?.map(Box::new),
             icon: icon.map(Into::into),
-            optional: record::TemplateSettingFields::default(),
         },
-        optional: record::TemplateFields::default(),
     };
     let body = |template: &record::Template| {
         let body = view(template, true).map(|view| api::Template { warnings, ..view });

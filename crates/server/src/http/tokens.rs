@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::operation::CreateToken;
-use regent_state::record::{self, JoinScope, Subject, TokenFields};
+use regent_state::record::{self, JoinScope, Subject};
 use regent_state::{Operation, Permission, State};
 use regent_types::auth as api;
 use regent_types::{AgentId, Revision, Time, TokenId, UserName};
@@ -124,7 +124,6 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
         login: None,
         is_permanent: body.permanent,
         renewal_key: None,
-        optional: TokenFields::default(),
     };
     let done = request.propose(Operation::CreateToken(operation)).await?;
     created_reply(&request.app, &done, secret)

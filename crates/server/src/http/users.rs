@@ -5,7 +5,7 @@
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::operation::CreateUser;
-use regent_state::record::{self, Role, UserFields};
+use regent_state::record::{self, Role};
 use regent_state::{Operation, Permission};
 use regent_types::agent::AllocatedResources;
 use regent_types::auth as api;
@@ -73,7 +73,6 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
         password_hash: Some(password_hash),
         role,
         quota,
-        optional: UserFields::default(),
     };
     let done = request.propose(Operation::CreateUser(operation)).await?;
     let record = done.record::<record::User>()?;

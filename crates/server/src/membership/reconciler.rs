@@ -492,7 +492,7 @@ mod tests {
 
     #[test]
     fn feature_level_follows_the_oldest_version() {
-        let mut cluster = Cluster::new();
+        let cluster = Cluster::new();
         let with_second = |level| move |id| if id == NodeId(2) { level } else { Some(3) };
         assert_eq!(cluster.next_step(with_second(None)), None);
         assert_eq!(cluster.next_step(with_second(Some(1))), None);
@@ -500,8 +500,6 @@ mod tests {
             cluster.next_step(with_second(Some(2))),
             Some(Step::RaiseFeatureLevel(2))
         );
-        cluster.apply(Operation::RaiseFeatureLevel { level: 2 });
-        assert_eq!(cluster.next_step(with_second(Some(2))), None);
     }
 
     #[test]

@@ -100,15 +100,17 @@ impl<'a> Manifests<'a> {
     }
 
     /// Replaces the manifest or tombstone of a home, atomically and durably. It is small, so it may use the reserve of the disk.
-    pub(crate) async fn write(&self, manifest: &Manifest) -> Result<(), ManifestError> {
+    pub(crate) async fn write(&self, manifest: &Manifest, level: u32) -> Result<(), ManifestError> {
         let [path, replaced] = match manifest.records {
             Some(_) => [HOMES, TOMBSTONES],
             None => [TOMBSTONES, HOMES],
         }
         .map(|kind| self.path(kind, manifest.id));
+        let content = manifest.encode(level);
+        let content = content.map_err(|error| ManifestError::Format(path.clone(), error))?;
         self.store
             .objects
-            .put(&path, self.seal(&path, manifest).into())
+            .put(&path, self.seal(&path, content).into())
             .await?;
         // Some S3 servers answer the deletion of a missing file with a general error.
         match self.store.objects.head(&replaced).await {
@@ -117,9 +119,8 @@ impl<'a> Manifests<'a> {
         }
     }
 
-    fn seal(&self, path: &Path, manifest: &Manifest) -> Vec<u8> {
+    fn seal(&self, path: &Path, mut content: Vec<u8>) -> Vec<u8> {
         let nonce: [u8; NONCE_LEN] = rand::random();
-        let mut content = manifest.encode();
         self.keys[0]
             .seal_in_place_append_tag(
                 Nonce::assume_unique_for_key(nonce),
@@ -178,8 +179,11 @@ mod tests {
             version,
             records: None,
         };
-        own.write(&tombstone).await.unwrap();
-        foreign.write(&tombstone).await.unwrap();
+        own.write(&tombstone, regent_state::FIRST_LEVEL).await.unwrap();
+        foreign
+            .write(&tombstone, regent_state::FIRST_LEVEL)
+            .await
+            .unwrap();
         assert_eq!(own.read(HomeId(1)).await.unwrap(), Some(tombstone));
 
         fs::copy(file(&own, 1), file(&own, 2)).unwrap();

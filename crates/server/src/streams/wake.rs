@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_state::operation::RequestFields;
 use regent_state::operation::{SessionAccess, SessionOperation};
 use regent_state::record::{self, Action, CommandState, Session};
 use regent_state::{Caller, Operation, Permission, Request, State};
@@ -77,7 +76,6 @@ pub(crate) async fn wake(app: &AppState, caller: &AuthenticatedCaller, session: 
         empty_home: false,
         id: None,
         from_save: false,
-        optional: RequestFields::default(),
     });
     let request = Request {
         caller: if is_guest {

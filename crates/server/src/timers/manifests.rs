@@ -159,7 +159,8 @@ impl Keeper<'_> {
             let done = match self.job(state, home).await {
                 Ok(None) => Ok(()),
                 Ok(Some(ManifestJob::Write(manifest))) => {
-                    self.manifests.write(&manifest).await.map_err(Into::into)
+                    let written = self.manifests.write(&manifest, state.feature_level()).await;
+                    written.map_err(Into::into)
                 }
                 Ok(Some(ManifestJob::Adopt(manifest))) => {
                     pass.is_unread = true;

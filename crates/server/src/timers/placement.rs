@@ -88,9 +88,7 @@ mod tests {
     use regent_state::operation::{
         AgentConnected, CommandReport, CreateSession, CreateUser, InitCluster, RegisterAgent,
     };
-    use regent_state::record::{
-        AgentFields, Capabilities, Capacity, Choices, Quota, Role, UserFields, WaiterLocation,
-    };
+    use regent_state::record::{Capabilities, Capacity, Choices, Quota, Role, WaiterLocation};
     use regent_types::{AgentId, ClusterId, NodeId, ReplicaName, TemplateName, TokenId, UserName};
 
     use regent_state::{Due, Outcome};
@@ -177,7 +175,6 @@ mod tests {
             allowed_groups: None,
             metadata: "{}".to_owned(),
             capabilities: Capabilities::default(),
-            optional: AgentFields::default(),
         };
         apply_as_admin(state, START, Operation::RegisterAgent(register));
         let connected = AgentConnected {
@@ -250,7 +247,6 @@ mod tests {
             password_hash: None,
             role: Role::User,
             quota: Quota::default(),
-            optional: UserFields::default(),
         };
         apply_as_admin(&mut state, START, Operation::CreateUser(bob));
         for n in 0..2 * MAX_PLACED {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use regent_state::limits::cut;
 use regent_state::operation::{MirrorResult, ReportMirror};
-use regent_state::record::{Store, StoreFields};
+use regent_state::record::Store;
 use regent_state::{Operation, State};
 use regent_types::{NodeId, RepositoryId, StoreId};
 use tokio::time::{Instant, sleep, timeout};
@@ -158,7 +158,6 @@ impl Watch<'_> {
             problem: None,
             manifest_error: store.manifest_error.lock().clone().map(cut),
             unknown: recorded.map(|old| old.unknown.clone()).unwrap_or_default(),
-            optional: StoreFields::default(),
         };
         match (checked, recorded) {
             (Ok((id, is_full)), _) => {

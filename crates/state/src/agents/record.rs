@@ -10,7 +10,6 @@ use regent_types::{AgentId, Epoch, FencingToken, NodeId, ReplicaName, Revision, 
 
 use crate::limits::{DEFAULT_HOST_TIMEOUT_MS, MIN_HOST_TIMEOUT_MS, SHUTDOWN_WAIT_MS};
 use crate::record::Audience;
-use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
 use crate::usage::Usage;
@@ -82,8 +81,6 @@ pub struct Agent {
     pub missing: BTreeSet<String>,
     /// True from the announced shutdown of its machine until it has started again.
     pub is_shutting_down: bool,
-    /// Optional fields.
-    pub optional: AgentFields,
 }
 
 impl Agent {
@@ -204,13 +201,7 @@ impl Correct for Agent {
         self.offline_since.correct(correction);
         self.created_at.correct(correction);
         self.updated_at.correct(correction);
-        self.optional.correct(correction);
     }
-}
-
-optional_fields! {
-    /// Optional fields of [`Agent`].
-    AgentFields {}
 }
 
 /// Capabilities that an agent reports when it registers.
@@ -228,13 +219,6 @@ pub struct Capabilities {
     pub machine: Option<String>,
     /// Names of its shared folders. Agents with the same name see the same files.
     pub folders: BTreeSet<String>,
-    /// Optional fields.
-    pub optional: CapabilityFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`Capabilities`].
-    CapabilityFields {}
 }
 
 /// Separation of an agent's sessions from each other and from the agent.
@@ -280,13 +264,6 @@ pub struct Connection {
     pub address: String,
     /// Boot id of the kernel of the process. `None` if its sessions run on other machines.
     pub boot: Option<String>,
-    /// Optional fields.
-    pub optional: ConnectionFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`Connection`].
-    ConnectionFields {}
 }
 
 /// A boot that has tried to connect while another boot of the agent answered.
@@ -313,14 +290,6 @@ pub struct Capacity {
     pub memory: Option<u64>,
     /// Number of GPUs. Here, `None` means that there are none.
     pub gpu: Option<u32>,
-    /// Optional fields.
-    pub optional: CapacityFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`Capacity`].
-    #[derive(Copy)]
-    CapacityFields {}
 }
 
 impl Capacity {
@@ -335,7 +304,6 @@ impl Capacity {
             cpu: smaller(self.cpu, ceiling.cpu),
             memory: smaller(self.memory, ceiling.memory),
             gpu: self.gpu.map(|own| own.min(ceiling.gpu.unwrap_or(own))),
-            optional: CapacityFields::default(),
         }
     }
 
@@ -347,7 +315,6 @@ impl Capacity {
             cpu: self.cpu.or(other.cpu),
             memory: self.memory.or(other.memory),
             gpu: self.gpu.or(other.gpu),
-            optional: CapacityFields::default(),
         }
     }
 }

@@ -9,7 +9,6 @@ use regent_types::{ClusterId, HomeId, NodeId, Revision, StoreId};
 
 pub use super::recovery_key::{KeyPart, RecoveryKey};
 use crate::record::{ClientSecret, Quota};
-use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
 
@@ -34,13 +33,6 @@ pub struct Cluster {
     pub browser_access: Option<Box<BrowserAccess>>,
     /// Limits of users with the role `user`, as far as their own quota sets none.
     pub default_quota: Quota,
-    /// Optional fields.
-    pub optional: ClusterFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`Cluster`].
-    ClusterFields {}
 }
 
 impl Record for Cluster {
@@ -149,13 +141,6 @@ pub struct Restored {
     pub finished_stores: BTreeSet<StoreId>,
     /// Homes from before the restore that were deleted since. No manifest brings them back.
     pub deleted_homes: BTreeSet<HomeId>,
-    /// Optional fields.
-    pub optional: RestoredFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`Restored`].
-    RestoredFields {}
 }
 
 impl Record for Restored {
@@ -172,7 +157,6 @@ impl Correct for Restored {
     fn correct(&mut self, correction: Correction) {
         self.at.correct(correction);
         self.no_lease_before.correct(correction);
-        self.optional.correct(correction);
     }
 }
 
@@ -182,9 +166,4 @@ impl Correct for Restored {
 pub struct StateVersion {
     pub cluster: ClusterId,
     pub revision: Revision,
-}
-
-optional_fields! {
-    /// Optional fields of the header of a snapshot.
-    HeaderFields {}
 }

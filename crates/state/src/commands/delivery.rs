@@ -22,7 +22,6 @@ use crate::record::{Action, Command, CommandState, Connection, Timestamp};
 use crate::sessions::commands as effects;
 use crate::sessions::hosts;
 use crate::state::State;
-use crate::store::optional::optional_fields;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
@@ -51,13 +50,6 @@ pub struct OutcomeDetails {
     pub is_home_missing: bool,
     /// A start or wake is still under way. The error completes "waiting for".
     pub is_waiting: bool,
-    /// Optional fields.
-    pub optional: OutcomeFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`OutcomeDetails`].
-    OutcomeFields {}
 }
 
 /// Marks a command as sent. The gateway sends it once this was applied.

@@ -11,7 +11,6 @@ use regent_types::{AgentId, CommandId, Epoch, HomeId, Revision, SessionName, Sta
 use crate::limits::{
     CUSTOM_ACTION_TIMEOUT_MS, HIBERNATE_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS,
 };
-use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
 
@@ -57,13 +56,6 @@ pub struct Command {
     pub acknowledged_at: Option<Timestamp>,
     /// Revision of the last change.
     pub changed: Revision,
-    /// Optional fields.
-    pub optional: CommandFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`Command`].
-    CommandFields {}
 }
 
 /// Arguments of a command. The decision about a home is made when the command is queued, and never changes.
@@ -137,7 +129,6 @@ impl Correct for Command {
         self.created_at.correct(correction);
         self.sent_at.correct(correction);
         self.acknowledged_at.correct(correction);
-        self.optional.correct(correction);
     }
 }
 

@@ -13,7 +13,7 @@ use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::record::{Action, Agent, Command, CommandState, Payload, Session, SessionState};
 use crate::sessions::commands as effects;
-use crate::sessions::requests::{self, RequestFields, SessionOperation};
+use crate::sessions::requests::{self, SessionOperation};
 use crate::sessions::sleep;
 use crate::state::State;
 use crate::store::tables::EventKind;
@@ -99,7 +99,6 @@ fn session_action(
         empty_home: false,
         id: None,
         from_save: false,
-        optional: RequestFields::default(),
     };
     match act(txn, &operation)? {
         Outcome::SessionAction { session, command } => {

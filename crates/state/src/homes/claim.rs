@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use regent_types::{AgentId, HomeId, HomeName, Revision, SessionName};
 
-use super::record::{Files, Home, HomeFields, HomeState, SessionHome};
+use super::record::{Files, Home, HomeState, SessionHome};
 use super::{
     check_leftover_limits, check_persistent_limits, expiring, put, release_name, remove, remove_saves,
     require_chosen, require_not_deleting, require_not_trashed, require_unused,
@@ -516,7 +516,6 @@ fn record(txn: &Txn<'_>, session: &Session, id: HomeId, name: HomeName, files: F
         former_name: None,
         lost_owner: None,
         assignment: Revision(0),
-        optional: HomeFields::default(),
     }
 }
 

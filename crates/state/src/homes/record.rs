@@ -7,7 +7,6 @@ use regent_types::{AgentId, HomeId, HomeName, Revision, SessionName, TemplateNam
 use serde::{Deserialize, Serialize};
 
 use crate::limits::TRASH_RETENTION_MS;
-use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
 
@@ -52,13 +51,6 @@ pub struct Home {
     pub lost_owner: Option<LostOwner>,
     /// Revision of the last `home assign`, or at which an open home became bound; 0 if neither has happened.
     pub assignment: Revision,
-    /// Optional fields.
-    pub optional: HomeFields,
-}
-
-optional_fields! {
-    /// Optional fields of a home.
-    HomeFields {}
 }
 
 /// Last owner of a home, and the name under which she had it.
@@ -158,7 +150,6 @@ impl Correct for Home {
             since.correct(correction);
         }
         self.created_at.correct(correction);
-        self.optional.correct(correction);
     }
 }
 

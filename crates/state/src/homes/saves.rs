@@ -34,7 +34,7 @@ use std::sync::Arc;
 use regent_types::save::MAX_UNREPORTED_BYTES;
 use regent_types::{AgentId, HomeId, Revision, TemplateName};
 
-use self::record::{Folder, OldCopy, SaveFields, SaveHistory, SaveJobs, SaveProfile, SaveRequests, Saves};
+use self::record::{Folder, OldCopy, SaveHistory, SaveJobs, SaveProfile, SaveRequests, Saves};
 use super::record::{Files, Home, HomeState, SessionHome};
 use crate::limits::{MAX_OLD_COPIES, REPOSITORY_RETENTION_MS};
 use crate::record::{Agent, Isolation, Move, MovePhase, Placement, SaveRules, Session, Sleep};
@@ -277,7 +277,6 @@ impl Saves {
             jobs: SaveJobs::default(),
             recovered: None,
             changed: Revision(0),
-            optional: SaveFields::default(),
         }
     }
 

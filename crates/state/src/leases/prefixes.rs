@@ -11,7 +11,7 @@ use regent_types::{LeaseName, Principal, Revision};
 use crate::limits::{MAX_PREFIX_HOLDERS, MAX_PREFIXES};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::Permission;
-use crate::record::{Agent, LeasePrefix, LeasePrefixFields, User};
+use crate::record::{Agent, LeasePrefix, User};
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
 
@@ -49,7 +49,6 @@ pub(crate) fn set(txn: &mut Txn<'_>, name: &LeaseName, holders: &BTreeSet<Princi
         name: name.clone(),
         holders: holders.clone(),
         changed: Revision(0),
-        optional: LeasePrefixFields::default(),
     };
     Ok(txn.put(EventKind::LeasePrefixSet, prefix).into())
 }

@@ -17,7 +17,7 @@ use crate::agents;
 use crate::limits::{MAX_CANDIDACIES, MAX_CANDIDACIES_EACH};
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::{Permission, owner_may};
-use crate::record::{Candidate, CandidateFields, RenewedBy, WaiterLocation};
+use crate::record::{Candidate, RenewedBy, WaiterLocation};
 use crate::store::record::Record as _;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -148,7 +148,6 @@ fn join(txn: &mut Txn<'_>, op: &Campaign, owner: Principal) -> Applied {
         since,
         at: op.at,
         connection: op.connection.clone(),
-        optional: CandidateFields::default(),
     };
     Ok(Outcome::Queued(match known {
         // Nothing has changed: no event is needed.

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use regent_types::{CandidateId, Epoch, FencingToken, LeaseName, NodeId, Principal, ReplicaName, Revision};
 
-use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
 
@@ -27,13 +26,6 @@ pub struct Lease {
     pub granted_at: Timestamp,
     /// Party that renews it.
     pub renewed_by: RenewedBy,
-    /// Optional fields.
-    pub optional: LeaseFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`Lease`].
-    LeaseFields {}
 }
 
 impl Lease {
@@ -71,7 +63,6 @@ impl Record for Lease {
 impl Correct for Lease {
     fn correct(&mut self, correction: Correction) {
         self.granted_at.correct(correction);
-        self.optional.correct(correction);
     }
 }
 
@@ -100,13 +91,6 @@ pub struct LeasePrefix {
     pub holders: BTreeSet<Principal>,
     /// Revision of the last change.
     pub changed: Revision,
-    /// Optional fields.
-    pub optional: LeasePrefixFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`LeasePrefix`].
-    LeasePrefixFields {}
 }
 
 impl Record for LeasePrefix {
@@ -148,13 +132,6 @@ pub struct Candidate {
     pub at: WaiterLocation,
     /// For `agent/{id}`: connection of the replica. If it closes, the candidate leaves the queue.
     pub connection: Option<(ReplicaName, Epoch)>,
-    /// Optional fields.
-    pub optional: CandidateFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`Candidate`].
-    CandidateFields {}
 }
 
 impl Record for Candidate {
@@ -172,7 +149,6 @@ impl Record for Candidate {
 impl Correct for Candidate {
     fn correct(&mut self, correction: Correction) {
         self.since.correct(correction);
-        self.optional.correct(correction);
     }
 }
 

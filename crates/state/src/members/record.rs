@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 use regent_types::{AgentId, NodeId, Revision};
 
 use crate::record::Store;
-use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
 
@@ -39,13 +38,6 @@ pub struct Member {
     pub store_replaced_at: Option<Deadline>,
     /// Time until which its repositories move to other stores, because an admin is removing it.
     pub leaves_until: Option<Deadline>,
-    /// Optional fields.
-    pub optional: MemberFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`Member`].
-    MemberFields {}
 }
 
 impl Member {
@@ -77,6 +69,5 @@ impl Correct for Member {
         self.removed_at.correct(correction);
         self.store_replaced_at.correct(correction);
         self.leaves_until.correct(correction);
-        self.optional.correct(correction);
     }
 }

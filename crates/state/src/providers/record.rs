@@ -5,7 +5,6 @@ use std::fmt;
 use regent_types::{ProviderName, Revision};
 use serde::{Deserialize, Serialize};
 
-use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Timestamp};
 
@@ -26,13 +25,6 @@ pub struct IdentityProvider {
     pub device_client_secret: Option<ClientSecret>,
     /// Hash of each rule, and of the other settings that decide which accounts it admits.
     pub rules: Vec<u64>,
-    /// Optional fields.
-    pub optional: ProviderFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`IdentityProvider`].
-    ProviderFields {}
 }
 
 impl Record for IdentityProvider {

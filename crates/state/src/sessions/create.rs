@@ -18,8 +18,7 @@ use crate::limits::{MAX_PLACED_AT_ONCE, MAX_WAITING, MAX_WAITING_EACH};
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::{Permission, has_limits, owner_may};
 use crate::record::{
-    Choices, Command, Manifest, Session, SessionFields, SessionHome, SessionOptions, SessionState, Tags,
-    Template, User,
+    Choices, Command, Manifest, Session, SessionHome, SessionOptions, SessionState, Tags, Template, User,
 };
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
@@ -101,7 +100,6 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         history: None,
         is_deleted: false,
         drain_deadline: None,
-        optional: SessionFields::default(),
     };
 
     let own_predecessor = replaced.as_deref().filter(|ended| ended.user_id == user.id);

@@ -13,7 +13,7 @@ use regent_types::{AgentId, FencingToken, LeaseName, Principal, SessionName};
 
 use crate::faults::{self, Fault};
 use crate::outcome::Rejection;
-use crate::record::{HostGrant, HostGrantFields, Lease, LeaseFields, RenewedBy, Session};
+use crate::record::{HostGrant, Lease, RenewedBy, Session};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::store::txn::Txn;
@@ -76,7 +76,6 @@ pub(super) fn bind(txn: &mut Txn<'_>, session: &mut Session, agent: &AgentId) {
         agent: agent.clone(),
         token: lease.token,
         has_ended: false,
-        optional: HostGrantFields::default(),
     };
     set_grant(session, grant);
 }
@@ -91,7 +90,6 @@ pub(crate) fn new_lease(txn: &Txn<'_>, agent: &AgentId, ttl_ms: u64) -> Lease {
         ttl_ms,
         granted_at: txn.now(),
         renewed_by: RenewedBy::Holder,
-        optional: LeaseFields::default(),
     }
 }
 

@@ -6,7 +6,6 @@ use regent_types::{HomeName, Revision};
 use serde::{Deserialize, Serialize};
 
 use crate::record::{Audience, Labels, Reservation};
-use crate::store::optional::optional_fields;
 
 /// Settings that the creator of a session has chosen. Missing ones come from the template, also at each update.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
@@ -26,7 +25,6 @@ pub struct Choices {
     pub on_host_lost: Option<HostLostPolicy>,
     pub exclusive: Option<bool>,
     pub program: OwnProgram,
-    pub optional: OptionFields,
 }
 
 /// The parts of a session's manifest that its creator has set. The others belong to the template and may be secret.
@@ -105,8 +103,6 @@ pub struct SessionOptions {
     pub binds_home: bool,
     /// Limit of disk space in bytes.
     pub disk: Option<u64>,
-    /// Optional fields.
-    pub optional: OptionFields,
 }
 
 impl SessionOptions {
@@ -136,11 +132,6 @@ impl SessionOptions {
     }
 }
 
-optional_fields! {
-    /// Optional fields of [`SessionOptions`].
-    OptionFields {}
-}
-
 /// Constraints on the agent of a session.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Placement {
@@ -154,13 +145,6 @@ pub struct Placement {
     pub folders: BTreeSet<String>,
     /// Required programs and local images. Only templates set them.
     pub software: BTreeSet<String>,
-    /// Optional fields.
-    pub optional: PlacementFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`Placement`].
-    PlacementFields {}
 }
 
 /// Exits after which a session's program starts again.

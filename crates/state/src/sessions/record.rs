@@ -19,7 +19,6 @@ use regent_types::{
 use super::tags::Tags;
 use crate::limits::{MAX_JSON, cut};
 use crate::record::{Action, Manifest, Reservation, SessionHome, SessionOptions, Sleep};
-use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
 use crate::usage::{Charge, Usage};
@@ -77,8 +76,6 @@ pub struct Session {
     pub is_deleted: bool,
     /// Deadline of the drain of its agent. A copy, so that its owner gets an event.
     pub drain_deadline: Option<Deadline>,
-    /// Optional fields.
-    pub optional: SessionFields,
 }
 
 // With the two counters of its `Arc`, a session fits into an allocation of 320 bytes. The next size is 384.
@@ -217,13 +214,7 @@ impl Correct for Session {
         self.created_at.correct(correction);
         self.updated_at.correct(correction);
         self.drain_deadline.correct(correction);
-        self.optional.correct(correction);
     }
-}
-
-optional_fields! {
-    /// Optional fields of a session that the cluster sets.
-    SessionFields {}
 }
 
 /// Exits and restarts of a session's program.
@@ -243,13 +234,6 @@ pub struct History {
     pub restarts_at_last_success: u32,
     /// Restarts that the platform has made by itself during the current start. They are part of `restarts`.
     pub replacements: u32,
-    /// Optional fields.
-    pub optional: HistoryFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`History`].
-    HistoryFields {}
 }
 
 /// Grant of `host/{id}` under which an exclusive session was started.
@@ -261,13 +245,6 @@ pub struct HostGrant {
     pub token: FencingToken,
     /// True if the agent has confirmed the end of the program.
     pub has_ended: bool,
-    /// Optional fields.
-    pub optional: HostGrantFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`HostGrant`].
-    HostGrantFields {}
 }
 
 /// End of a session's program.

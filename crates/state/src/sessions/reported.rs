@@ -6,7 +6,6 @@ use regent_types::{HomeId, Revision, SessionName, StartId};
 use serde::{Deserialize, Serialize};
 
 use crate::record::{Exit, Session};
-use crate::store::optional::optional_fields;
 
 /// A session as its agent reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +34,6 @@ pub struct ReportedSession {
     pub replacements: u32,
     /// Cause of the last of them.
     pub replacement_reason: String,
-    pub optional: ReportFields,
 }
 
 /// Start that a report is about.
@@ -63,11 +61,6 @@ impl ReportedStart {
             Self::Current => true,
         }
     }
-}
-
-optional_fields! {
-    /// Optional fields of an agent's report about a session.
-    ReportFields {}
 }
 
 /// State of a session as its agent sees it.
@@ -121,7 +114,6 @@ impl SessionSummary {
             waits_for: _,
             replacements,
             replacement_reason: _,
-            optional: _,
         } = report;
         let state = match state {
             ReportedState::Running => StateKind::Running,
@@ -164,7 +156,6 @@ mod tests {
             waits_for: None,
             replacements: 0,
             replacement_reason: String::new(),
-            optional: ReportFields::default(),
         };
         assert!(summary.matches(&same));
         let changes: [fn(&mut ReportedSession); 7] = [

@@ -19,7 +19,6 @@ use crate::record::{
     Sleep, Tags, User,
 };
 use crate::state::State;
-use crate::store::optional::optional_fields;
 use crate::store::tables::{EventKind, RecordKind};
 use crate::store::txn::Txn;
 
@@ -37,12 +36,6 @@ pub struct PatchSession {
     pub idle_timeout: Option<Option<u64>>,
     /// End this many milliseconds after creation.
     pub max_duration: Option<Option<u64>>,
-    pub optional: PatchFields,
-}
-
-optional_fields! {
-    /// Optional changes of a session.
-    PatchFields {}
 }
 
 /// Arguments of the operations that delete, end, restart, move, hibernate or wake a session.
@@ -62,12 +55,6 @@ pub struct SessionOperation {
     pub id: Option<SessionId>,
     /// A restart does not wait for the offline agent, and uses the last save.
     pub from_save: bool,
-    pub optional: RequestFields,
-}
-
-optional_fields! {
-    /// Optional arguments of a request about a session.
-    RequestFields {}
 }
 
 /// Fate of a session that is stopped.

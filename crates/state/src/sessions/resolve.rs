@@ -124,7 +124,6 @@ fn defaults(template: &Template, owner: &User, chosen: &Choices) -> SessionOptio
         lock_id: template.lock_id(),
         binds_home: template.binds_homes(),
         disk: settings.disk,
-        optional: chosen.optional.clone(),
     }
 }
 

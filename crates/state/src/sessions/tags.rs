@@ -167,10 +167,10 @@ mod tests {
             let tags = Tags::from(strings.clone());
             assert_eq!(tags.to_vec(), strings);
             let (mut packed, mut plain) = (Vec::new(), Vec::new());
-            codec::append(&mut packed, &tags);
-            codec::append(&mut plain, &strings);
+            codec::append(&mut packed, 1, &tags).unwrap();
+            codec::append(&mut plain, 1, &strings).unwrap();
             assert_eq!(packed, plain);
-            assert_eq!(codec::read::<Tags>(&plain).unwrap(), tags);
+            assert_eq!(codec::read::<Tags>(1, &plain).unwrap(), tags);
         }
     }
 

@@ -10,6 +10,7 @@ use regent_types::Revision;
 
 use super::codec;
 use super::tables::RecordKind;
+use crate::level::supported_level;
 use crate::outcome::Applied;
 
 /// Kind of a change. Distinguishes changes whose data have equal bytes. Variants are only appended.
@@ -40,11 +41,12 @@ impl Contribution {
 
     /// Adds a change with its data.
     pub(crate) fn add<T: Serialize + ?Sized>(&mut self, change: &Change, data: &T) {
-        codec::append(&mut self.0, &(change, data));
+        codec::append(&mut self.0, supported_level(), &(change, data))
+            .expect("the highest level has everything");
     }
 
     pub(crate) fn finish(&mut self, applied: &Applied) -> u64 {
-        codec::append(&mut self.0, applied);
+        codec::append(&mut self.0, supported_level(), applied).expect("the highest level has everything");
         let digest = xxh3_64(&self.0);
         if self.0.capacity() > KEEP_BYTES {
             self.0 = Vec::new();

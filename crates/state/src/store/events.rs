@@ -277,7 +277,6 @@ mod tests {
             created_at: Timestamp(0),
             changed: Revision(0),
             account: None,
-            optional: crate::record::UserFields::default(),
         };
         Arc::new(Event {
             kind: EventKind::UserCreated,

@@ -1,7 +1,7 @@
 //! Encodes a state as a snapshot, in chunks of bounded size, and decodes it.
 //!
-//! A snapshot consists of a header, all records in the order of their tables, and a trailer with the number of records
-//! and the content digest. Each item is prefixed with its length. Indexes are not included; the decoder builds them.
+//! A snapshot consists of the feature level, a header, all records in the order of their tables, and a trailer with the number of
+//! records and the content digest. Each item is prefixed with its length. Indexes are not included; the decoder builds them.
 //! The decoder returns a state only if the trailer matches the records that it has read, so a truncated or corrupt snapshot
 //! is never used.
 
@@ -18,13 +18,13 @@ use xxhash_rust::xxh3::Xxh3;
 use regent_types::{HomeId, Revision};
 
 use self::command_indexes::CommandIndexBuilder;
-use super::codec::{self, CodecError, FORMAT, MAX_ENCODED};
+use super::codec::{self, CodecError, MAX_ENCODED};
 use super::idempotency::RecordedResult;
 use super::recent::RecentValues;
 use super::tables::{AnyRecord, Writable as _};
 use crate::event::{Event, EventId};
 use crate::faults::{self, Fault};
-use crate::record::{Command, HeaderFields};
+use crate::record::Command;
 use crate::state::State;
 
 /// Maximum size of a chunk of [`State::encode_chunks`]. A chunk fits into a network frame.
@@ -40,7 +40,6 @@ pub(crate) struct Header {
     digest: u64,
     events_floor: EventId,
     last_home: HomeId,
-    optional: HeaderFields,
 }
 
 /// An item of a snapshot. Variants are only appended.
@@ -58,17 +57,18 @@ impl State {
     pub fn encode_chunks(&self) -> impl Iterator<Item = Vec<u8>> {
         let mut items = self.items();
         let mut content = ContentDigest::new(&self.header());
-        let mut pending = vec![FORMAT];
-        frame(&mut pending, &Item::Header(self.header()));
+        let level = self.feature_level();
+        let mut pending = vec![codec::level_byte(level)];
+        frame(&mut pending, level, &Item::Header(self.header()));
         let mut ended = false;
         std::iter::from_fn(move || {
             while pending.len() < MAX_CHUNK && !ended {
                 if let Some(item) = items.next() {
-                    let at = frame(&mut pending, &item);
+                    let at = frame(&mut pending, level, &item);
                     content.item(&pending[at..]);
                 } else {
                     let (records, content) = content.finish();
-                    frame(&mut pending, &Item::Trailer { records, content });
+                    frame(&mut pending, level, &Item::Trailer { records, content });
                     ended = true;
                 }
             }
@@ -87,8 +87,8 @@ impl State {
         let mut buffer = Vec::new();
         for item in self.items() {
             buffer.clear();
-            codec::append(&mut buffer, &item);
-            content.item(&buffer);
+            let at = frame(&mut buffer, self.feature_level(), &item);
+            content.item(&buffer[at..]);
         }
         content.finish().1
     }
@@ -102,7 +102,6 @@ impl State {
             digest: self.digest,
             events_floor: self.events_floor,
             last_home: self.last_home,
-            optional: HeaderFields {},
         }
     }
 
@@ -126,10 +125,10 @@ impl State {
 }
 
 /// Appends an item, prefixed with its length. Returns the offset of the item itself.
-pub(crate) fn frame(buffer: &mut Vec<u8>, item: &Item) -> usize {
+pub(crate) fn frame(buffer: &mut Vec<u8>, level: u32, item: &Item) -> usize {
     let start = buffer.len();
     buffer.extend_from_slice(&[0; 4]);
-    codec::append(buffer, item);
+    codec::append(buffer, level, item).expect("a state holds only values of its level");
     let length = u32::try_from(buffer.len() - start - 4).expect("a record is far below 4 GiB");
     buffer[start..start + 4].copy_from_slice(&length.to_le_bytes());
     start + 4
@@ -150,13 +149,11 @@ impl fmt::Debug for ContentDigest {
 
 impl ContentDigest {
     fn new(header: &Header) -> Self {
-        let mut buffer = Vec::new();
-        codec::append(
-            &mut buffer,
-            &(header.revision_base, &header.events_floor, header.last_home),
-        );
         let mut hash = Xxh3::new();
-        hash.update(&buffer);
+        let EventId(floor, number) = header.events_floor;
+        for value in [header.revision_base, floor.0, number.into(), header.last_home.0] {
+            hash.update(&value.to_le_bytes());
+        }
         Self { hash, records: 0 }
     }
 
@@ -206,7 +203,8 @@ impl StateDecoder {
 #[derive(Debug, Default)]
 pub struct RecordReader {
     pending: Vec<u8>,
-    begun: bool,
+    /// `None` before the first byte.
+    level: Option<u32>,
     /// Digest of the records so far; `None` before the header.
     content: Option<ContentDigest>,
     recent: RecentValues,
@@ -229,14 +227,15 @@ impl RecordReader {
         let mut records = Vec::new();
         self.pending.extend_from_slice(chunk);
         let mut at = 0;
-        if !self.begun {
-            match self.pending.first() {
-                None => return Ok(Records(records)),
-                Some(&FORMAT) => at = 1,
-                Some(&found) => return Err(CodecError::Version { found }),
-            }
-            self.begun = true;
+        if self.level.is_none()
+            && let Some(&first) = self.pending.first()
+        {
+            self.level = Some(codec::level_of(first)?);
+            at = 1;
         }
+        let Some(level) = self.level else {
+            return Ok(Records(records));
+        };
         while let Some(length) = self.pending.get(at..at + 4) {
             let length = u32::from_le_bytes(length.try_into().expect("four bytes"));
             if u64::from(length) > MAX_ENCODED {
@@ -250,7 +249,7 @@ impl RecordReader {
                 break;
             }
             let encoded = &self.pending[from..to];
-            let mut item = codec::read(encoded)?;
+            let mut item = codec::read(level, encoded)?;
             match (&item, &mut self.content) {
                 (Item::Header(header), content @ None) => *content = Some(ContentDigest::new(header)),
                 (Item::Header(_), Some(_)) | (_, None) => {
@@ -330,6 +329,11 @@ impl StateBuilder {
             return Err(CodecError::Snapshot(format!(
                 "its content digest is {found:016x}, not {content:016x}"
             )));
+        }
+        if reader.level != Some(self.state.feature_level()) {
+            return Err(CodecError::Snapshot(
+                "it is not encoded at the level of its cluster".to_owned(),
+            ));
         }
         self.commands.finish(&mut self.state.index);
         Ok(self.state)

@@ -4,7 +4,7 @@
 
 use regent_types::{Revision, TemplateName};
 
-use super::record::{Manifest, Needs, Template, TemplateFields, TemplateSettings};
+use super::record::{Manifest, Needs, Template, TemplateSettings};
 use crate::record::Sleep;
 use crate::time::Timestamp;
 
@@ -34,7 +34,6 @@ pub(crate) fn templates(now: Timestamp) -> [Template; 3] {
         version: Revision(0),
         settings: TemplateSettings::default(),
         first_lock: None,
-        optional: TemplateFields::default(),
     };
     [
         template("demo", DEMO, 100, 64 << 20),

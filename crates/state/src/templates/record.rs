@@ -8,7 +8,6 @@ use regent_types::{Revision, TemplateName};
 use serde::{Deserialize, Serialize};
 
 use crate::record::{Audience, HostLostPolicy, Placement, Resources, RestartPolicy, Sleep};
-use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
 
@@ -37,8 +36,6 @@ pub struct Template {
     pub settings: TemplateSettings,
     /// Revision at which it first had `allowExec: false`. Tells it from a deleted template of that name, which had other secrets.
     pub first_lock: Option<Revision>,
-    /// Optional fields.
-    pub optional: TemplateFields,
 }
 
 impl Template {
@@ -97,13 +94,7 @@ impl Correct for Template {
     fn correct(&mut self, correction: Correction) {
         self.created_at.correct(correction);
         self.updated_at.correct(correction);
-        self.optional.correct(correction);
     }
-}
-
-optional_fields! {
-    /// Optional fields of [`Template`].
-    TemplateFields {}
 }
 
 /// A template's rules of access, and the defaults for the options of its sessions.
@@ -150,13 +141,6 @@ pub struct TemplateSettings {
     pub sizes: Vec<Size>,
     /// Shared folders by name.
     pub folders: BTreeMap<String, Writers>,
-    /// Optional fields.
-    pub optional: TemplateSettingFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`TemplateSettings`].
-    TemplateSettingFields {}
 }
 
 impl TemplateSettings {
@@ -223,14 +207,6 @@ pub struct Needs {
     pub host_path: bool,
     /// Its method of hibernation [default: that of the runtime].
     pub sleep: Option<Sleep>,
-    /// Optional fields.
-    pub optional: NeedsFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`Needs`].
-    #[derive(Copy)]
-    NeedsFields {}
 }
 
 impl From<&ManifestSpec> for Needs {
@@ -251,7 +227,6 @@ impl From<&ManifestSpec> for Needs {
                 HibernateMode::Pause => Sleep::Paused,
                 HibernateMode::Restart => Sleep::Stopped,
             }),
-            optional: NeedsFields::default(),
         }
     }
 }

@@ -5,7 +5,6 @@ use std::fmt;
 use regent_types::{AgentId, NodeId, Revision, TokenId, UserName};
 use serde::{Deserialize, Serialize};
 
-use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
 
@@ -43,8 +42,6 @@ pub struct ApiToken {
     pub renewal_key: Option<RenewalKey>,
     /// Time of the last renewal.
     pub renewed_at: Option<Timestamp>,
-    /// Optional fields.
-    pub optional: TokenFields,
 }
 
 impl ApiToken {
@@ -94,13 +91,7 @@ impl Correct for ApiToken {
         correction.expiry(self.renewed_at.unwrap_or(self.created_at), &mut self.expires_at);
         self.renewed_at.correct(correction);
         self.created_at.correct(correction);
-        self.optional.correct(correction);
     }
-}
-
-optional_fields! {
-    /// Optional fields of an API token.
-    TokenFields {}
 }
 
 /// User or agent that an API token authenticates.

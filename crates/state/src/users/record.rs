@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use regent_types::{ProviderName, Revision, UserId, UserName};
 
-use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
 use crate::usage::Usage;
@@ -34,8 +33,6 @@ pub struct User {
     pub changed: Revision,
     /// Account at an identity provider. Such a user has no password, and each sign-in sets its role and groups.
     pub account: Option<ProviderAccount>,
-    /// Optional fields.
-    pub optional: UserFields,
 }
 
 impl User {
@@ -68,13 +65,7 @@ impl Record for User {
 impl Correct for User {
     fn correct(&mut self, correction: Correction) {
         self.created_at.correct(correction);
-        self.optional.correct(correction);
     }
-}
-
-optional_fields! {
-    /// Optional fields of a user.
-    UserFields {}
 }
 
 /// Account of a user at an identity provider.
@@ -100,13 +91,6 @@ pub struct ProviderAccount {
     pub max_role: Option<Role>,
     /// True once the claimed name has changed. Its user may have chosen that of another person.
     pub is_renamed: bool,
-    /// Optional fields.
-    pub optional: AccountFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`ProviderAccount`].
-    AccountFields {}
 }
 
 impl ProviderAccount {
@@ -123,7 +107,6 @@ impl ProviderAccount {
             granted_role: None,
             max_role: None,
             is_renamed: false,
-            optional: AccountFields::default(),
         }
     }
 
@@ -171,14 +154,6 @@ pub struct Quota {
     pub disk: Option<u64>,
     /// Number of GPUs.
     pub gpu: Option<u32>,
-    /// Optional fields.
-    pub optional: QuotaFields,
-}
-
-optional_fields! {
-    /// Optional fields of [`Quota`].
-    #[derive(Copy)]
-    QuotaFields {}
 }
 
 /// Users and groups that have access to a record.

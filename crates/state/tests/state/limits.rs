@@ -7,13 +7,9 @@ use regent_state::limits::{
 };
 use regent_state::operation::{
     AgentConnected, Campaign, CommandReport, CreateSession, CreateToken, CreateUser, InitCluster,
-    PatchFields, PatchSession, RegisterAgent, ReportFields, ReportedSession, ReportedState, RequestFields,
-    SessionOperation,
+    PatchSession, RegisterAgent, ReportedSession, ReportedState, SessionOperation,
 };
-use regent_state::record::{
-    AgentFields, Capabilities, Capacity, Choices, Labels, Quota, Role, Subject, TokenFields, UserFields,
-    WaiterLocation,
-};
+use regent_state::record::{Capabilities, Capacity, Choices, Labels, Quota, Role, Subject, WaiterLocation};
 use regent_state::{
     Applied, Caller, Idempotency, Leadership, MAX_EVENT_BYTES, MAX_RECORDED_EACH, Meta, Operation, Outcome,
     Rejection, Request, State,
@@ -72,7 +68,6 @@ fn cluster() -> State {
             password_hash: Some(String::new()),
             role: Role::User,
             quota: Quota::default(),
-            optional: UserFields::default(),
         });
         apply(&mut state, token("admin"), user).unwrap();
         let made = CreateToken {
@@ -84,7 +79,6 @@ fn cluster() -> State {
             login: None,
             is_permanent: false,
             renewal_key: None,
-            optional: TokenFields::default(),
         };
         apply(&mut state, token("admin"), Operation::CreateToken(made)).unwrap();
     }
@@ -148,7 +142,6 @@ fn act(
         empty_home: false,
         id: None,
         from_save: false,
-        optional: RequestFields::default(),
     };
     apply(state, token(who), act(operation))
 }
@@ -166,7 +159,6 @@ fn connect(state: &mut State, sessions: impl Iterator<Item = String>) {
         allowed_groups: None,
         metadata: String::new(),
         capabilities: Capabilities::default(),
-        optional: AgentFields::default(),
     };
     apply(state, token("admin"), Operation::RegisterAgent(register)).unwrap();
     let sessions = sessions.map(|name| ReportedSession {
@@ -183,7 +175,6 @@ fn connect(state: &mut State, sessions: impl Iterator<Item = String>) {
         waits_for: None,
         replacements: 0,
         replacement_reason: String::new(),
-        optional: ReportFields::default(),
     });
     let connected = AgentConnected {
         agent: dev,
@@ -417,7 +408,6 @@ fn bytes_of_sessions_per_user_are_limited() {
             tags: Some((0..64).map(|tag| format!("{tag:0256}")).collect()),
             idle_timeout: None,
             max_duration: None,
-            optional: PatchFields::default(),
         };
         apply(&mut state, token("alice"), Operation::PatchSession(patch))
     });
@@ -485,7 +475,6 @@ fn flood_of_events_is_bounded_and_spares_other_users() {
             tags: Some((0..32).map(|tag| format!("{n:0100}{tag:0100}")).collect()),
             idle_timeout: None,
             max_duration: None,
-            optional: PatchFields::default(),
         };
         apply(&mut state, token("alice"), Operation::PatchSession(patch)).unwrap();
     }
@@ -521,7 +510,6 @@ fn icons_are_limited_in_total_and_absent_from_events() {
                 icon: (bytes > 0).then(|| "x".repeat(bytes).into()),
                 ..regent_state::record::TemplateSettings::default()
             },
-            optional: regent_state::record::TemplateFields::default(),
         };
         apply(
             &mut state,

@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only in test functions")]
 
-mod golden;
+mod encoding;
 mod harness;
 mod home_templates;
 mod limits;

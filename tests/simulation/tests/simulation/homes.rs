@@ -13,7 +13,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use regent_state::faults::{HOME_FAULT, HomeFault};
-use regent_state::operation::{CreateSession, HomePath, RequestFields, SessionOperation};
+use regent_state::operation::{CreateSession, HomePath, SessionOperation};
 use regent_state::record::{Choices, HostLostPolicy, Scheduling, Tags};
 use regent_state::{Operation, Outcome, State};
 use regent_types::{AgentId, HomeId, HomeName, SessionId, UserId};
@@ -201,7 +201,6 @@ impl Model {
             empty_home: false,
             id: None,
             from_save: false,
-            optional: RequestFields::default(),
         }
     }
 

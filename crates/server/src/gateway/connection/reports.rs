@@ -7,8 +7,7 @@ use std::collections::BTreeSet;
 
 use axum::http::Uri;
 use regent_state::operation::{
-    CommandReport, OutcomeDetails, ReportFields, ReportSession, ReportedHome, ReportedSession, ReportedStart,
-    ReportedState,
+    CommandReport, OutcomeDetails, ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState,
 };
 use regent_state::{Operation, Outcome, Rejection, State, limits, record};
 use regent_types::frame::{
@@ -113,7 +112,6 @@ impl Connection {
             waits_for: None,
             replacements: 0,
             replacement_reason: String::new(),
-            optional: ReportFields::default(),
         };
         self.report(
             subject,
@@ -453,7 +451,6 @@ pub(crate) fn reported(report: SessionReport) -> ReportedSession {
             .replacements
             .map(|replacements| limits::cut(replacements.reason))
             .unwrap_or_default(),
-        optional: ReportFields::default(),
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use regent_state::operation::{Campaign, CreateCommand, InitCluster, RegisterAgent};
-use regent_state::record::{Action, AgentFields, Capabilities, Capacity, CapacityFields, WaiterLocation};
+use regent_state::record::{Action, Capabilities, Capacity, WaiterLocation};
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Request};
 use regent_types::frame::{CommandFrame, ServerFrame};
 use regent_types::{AgentId, ClusterId, NodeId, TokenId, UserName};
@@ -70,14 +70,12 @@ impl World {
                 cpu: Some(8_000),
                 memory: None,
                 gpu: None,
-                optional: CapacityFields::default(),
             },
             labels: std::collections::BTreeMap::new(),
             allowed_users: None,
             allowed_groups: None,
             metadata: "{}".to_owned(),
             capabilities: Capabilities::default(),
-            optional: AgentFields::default(),
         };
         self.propose_as_admin(Operation::RegisterAgent(register)).unwrap();
     }

@@ -61,9 +61,9 @@ pub enum ManifestJob {
 }
 
 impl Manifest {
-    /// Encodes the manifest, in the format of the log.
-    pub fn encode(&self) -> Vec<u8> {
-        codec::encode(self)
+    /// Encodes the manifest, at the feature level of the state from which it comes.
+    pub fn encode(&self, level: u32) -> Result<Vec<u8>, CodecError> {
+        codec::encode(level, self)
     }
 
     /// Decodes the output of [`Manifest::encode`].

@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::faults::{self, HomeFault};
 use crate::record::{Move, MovePhase, Needs, Placement, SaveRules, StateVersion, Target};
-use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
 
@@ -38,13 +37,6 @@ pub struct Saves {
     pub recovered: Option<StateVersion>,
     /// Revision of the last change.
     pub changed: Revision,
-    /// Optional fields.
-    pub optional: SaveFields,
-}
-
-optional_fields! {
-    /// Optional fields of the saves of a home.
-    SaveFields {}
 }
 
 impl Saves {
@@ -201,7 +193,6 @@ impl Correct for Saves {
             save.at.correct(correction);
         }
         self.transfer.correct(correction);
-        self.optional.correct(correction);
     }
 }
 

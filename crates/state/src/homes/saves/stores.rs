@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use regent_types::{AgentId, HomeId, NodeId, RepositoryId, StoreId};
 
-use self::record::{Head, Repository, RepositoryFields, Store};
+use self::record::{Head, Repository, Store};
 use super::SavedHome;
 use super::record::{Save, Saves};
 use crate::limits::{MAX_REPOSITORY_GROWTH, MIN_REPOSITORY_BYTES, STORE_REPLACE_TIMEOUT_MS};
@@ -167,7 +167,6 @@ pub(super) fn create(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) -> Op
         delete_at: None,
         is_exposed: is_rescue,
         payer: home.record.user_id,
-        optional: RepositoryFields::default(),
     };
     let mut stores = state.store_map(txn.now().0).choose(&repository);
     if stores.is_empty() {

@@ -13,14 +13,12 @@ use std::fmt::Write as _;
 use regent_state::operation::{
     AdmitMember, AgentConnected, AuditedRequest, Campaign, CommandReport, CreateCommand, CreateSession,
     CreateToken, CreateUser, HomePath, InitCluster, JobResult, LinkAccounts, LinkedUsers, NameClaim,
-    OutcomeDetails, PatchFields, PatchSession, PutTemplate, RegisterAgent, ReportFields, ReportJob,
-    ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState, RequestFields, SaveRequest,
-    SessionOperation, UpdateSession,
+    OutcomeDetails, PatchSession, PutTemplate, RegisterAgent, ReportJob, ReportSession, ReportedHome,
+    ReportedSession, ReportedStart, ReportedState, SaveRequest, SessionOperation, UpdateSession,
 };
 use regent_state::record::{
-    AgentFields, Audience, Capabilities, Capacity, CapacityFields, Isolation, Labels, Manifest, Needs,
-    OwnProgram, Payload, ProviderFields, Quota, QuotaFields, RecoveryKey, Role, Scheduling, Store,
-    StoreFields, Subject, TemplateFields, TemplateKind, TokenFields, UserFields, WaiterLocation,
+    Audience, Capabilities, Capacity, Isolation, Labels, Manifest, Needs, OwnProgram, Payload, Quota,
+    RecoveryKey, Role, Scheduling, Store, Subject, TemplateKind, WaiterLocation,
 };
 use regent_state::{Caller, Idempotency, Leadership, Operation, Permission, policy};
 use regent_types::save::Duty;
@@ -220,7 +218,6 @@ fn make_token(world: &mut World, id: &str, subject: Subject) -> String {
         login: None,
         is_permanent: false,
         renewal_key: None,
-        optional: TokenFields::default(),
     };
     world.caller = Caller::Token(token("admin"));
     world.apply(Operation::CreateToken(op))
@@ -593,7 +590,6 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
         empty_home: false,
         id: None,
         from_save: false,
-        optional: RequestFields::default(),
     };
     let agent_of = |id: &CommandId| match step.raw("agent") {
         Some(id) => agent(id),
@@ -618,7 +614,6 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 password_hash: Some("hash-1".to_owned()),
                 role,
                 quota: quota(step),
-                optional: UserFields::default(),
             });
             (op, false)
         }
@@ -697,7 +692,6 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 login: None,
                 is_permanent: false,
                 renewal_key: None,
-                optional: TokenFields::default(),
             };
             let join = hash(step.raw("token").unwrap_or("none"));
             (Operation::EnrolAgent { join, token }, true)
@@ -737,7 +731,6 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 login: step.raw("login").map(str::to_owned),
                 is_permanent: step.flag("permanent"),
                 renewal_key: renewal_key(step),
-                optional: TokenFields::default(),
             };
             let by_node = op.login.is_some();
             (Operation::CreateToken(op), by_node)
@@ -760,7 +753,6 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 create_only: step.flag("create-only"),
                 if_match: step.number("if-match").map(Revision),
                 settings: settings::template(step),
-                optional: TemplateFields::default(),
             }));
             (op, false)
         }
@@ -795,7 +787,6 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                         .collect(),
                     ..Capabilities::default()
                 },
-                optional: AgentFields::default(),
             };
             (Operation::RegisterAgent(op), false)
         }
@@ -889,7 +880,6 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 problem: step.raw("problem").map(str::to_owned),
                 manifest_error: None,
                 unknown: Vec::new(),
-                optional: StoreFields::default(),
             });
             (
                 Operation::SetStore {
@@ -1050,7 +1040,6 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     .map(|t| t.split(',').map(str::to_owned).collect()),
                 idle_timeout: limit("idle"),
                 max_duration: limit("max"),
-                optional: PatchFields::default(),
             };
             (Operation::PatchSession(op), false)
         }
@@ -1090,7 +1079,6 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 user: user(step.arg(3)),
                 template: step.arg(4).parse().unwrap(),
                 is_persistent: false,
-                optional: regent_state::record::HomeFields::default(),
             }];
             (
                 Operation::ReportHomes {
@@ -1215,7 +1203,6 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     home: None,
                     is_ready: step.flag("ready"),
                     waits_for: outcome(step).waits_for,
-                    optional: ReportFields::default(),
                 },
             };
             (Operation::ReportSession(op), true)
@@ -1348,7 +1335,6 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 changed: Revision(0),
                 device_client_secret: None,
                 rules: Vec::new(),
-                optional: ProviderFields::default(),
             };
             (Operation::PutProvider(provider), false)
         }
@@ -1419,7 +1405,6 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     granted_role: None,
                     max_role: None,
                     is_renamed: false,
-                    optional: regent_state::record::AccountFields::default(),
                 },
                 verified_with: Revision(step.number("verified-with").unwrap_or(current)),
                 name: match (name.parse(), step.flag("contested")) {
@@ -1574,7 +1559,6 @@ fn capacity(step: &Step<'_>) -> Capacity {
         cpu: step.number("cpu"),
         memory: step.number("memory"),
         gpu: step.number("gpu").map(|n| u32::try_from(n).unwrap()),
-        optional: CapacityFields::default(),
     }
 }
 
@@ -1594,7 +1578,6 @@ fn quota(step: &Step<'_>) -> Quota {
         memory: step.number("memory"),
         disk: step.number("disk"),
         gpu: step.number("gpu").map(|n| u32::try_from(n).unwrap()),
-        optional: QuotaFields::default(),
     }
 }
 
@@ -1632,7 +1615,6 @@ fn reported_session(text: &str) -> ReportedSession {
         waits_for: None,
         replacements: 0,
         replacement_reason: String::new(),
-        optional: ReportFields::default(),
     }
 }
 

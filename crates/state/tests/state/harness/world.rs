@@ -112,7 +112,8 @@ impl World {
         };
         let before = self.state.clone();
         let applied = self.state.apply(&meta, &request);
-        self.log.push((meta, request.encode()));
+        self.log
+            .push((meta, request.encode(before.feature_level()).unwrap()));
         self.outcomes.push(applied.clone());
         if self.is_unchecked {
             return (meta.revision, applied);

@@ -8,7 +8,7 @@ use regent_agent::execute::journal::Outcome as RunOutcome;
 use regent_runtime::{Exit, HomeReport, Observed, ObservedState, StartSpec};
 use regent_server::translation;
 use regent_state::operation::{AgentConnected, CommandReport, RegisterAgent, ReportSession, ReportedHome};
-use regent_state::record::{AgentFields, Capabilities, Capacity, Labels, WaiterLocation};
+use regent_state::record::{Capabilities, Capacity, Labels, WaiterLocation};
 use regent_state::{Operation, Outcome};
 use regent_types::frame::{AgentFrame, CommandFrame, Hello, PROTOCOL, ServerFrame, Welcome};
 use regent_types::{
@@ -50,7 +50,6 @@ impl Agent {
             allowed_groups: None,
             metadata: String::new(),
             capabilities: Capabilities::default(),
-            optional: AgentFields::default(),
         };
         cluster.apply(Operation::RegisterAgent(registration)).unwrap();
         let mut agent = Self {

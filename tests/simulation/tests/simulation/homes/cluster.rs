@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::str::FromStr;
 
 use regent_state::operation::{CreateUser, InitCluster, PutTemplate};
-use regent_state::record::{Manifest, Needs, Quota, Role, TemplateFields, TemplateSettings, UserFields};
+use regent_state::record::{Manifest, Needs, Quota, Role, TemplateSettings};
 use regent_state::{Applied, Caller, Leadership, Meta, Operation, Request, RestorePlan, State};
 use regent_types::{CommandId, NodeId, Revision};
 
@@ -57,7 +57,6 @@ impl Cluster {
                     stop_after: Some(2_000),
                     ..TemplateSettings::default()
                 },
-                optional: TemplateFields::default(),
             };
             cluster.apply(Operation::PutTemplate(Box::new(template))).unwrap();
         }
@@ -98,13 +97,11 @@ impl Cluster {
     /// Deletes a user if it exists, and creates another one with its name.
     pub(super) fn replace_user(&mut self, name: &str) {
         drop(self.apply(Operation::DeleteUser { name: parse(name) }));
-        let (quota, optional) = (Quota::default(), UserFields::default());
         let user = CreateUser {
             name: parse(name),
             password_hash: None,
             role: Role::User,
-            quota,
-            optional,
+            quota: Quota::default(),
         };
         self.apply(Operation::CreateUser(user)).unwrap();
     }

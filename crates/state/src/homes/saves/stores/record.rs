@@ -6,7 +6,6 @@ use regent_types::id::FileName;
 use regent_types::{HomeId, RepositoryId, Revision, StoreId, UserId};
 use serde::{Deserialize, Serialize};
 
-use crate::store::optional::optional_fields;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline};
 
@@ -34,12 +33,6 @@ pub struct Repository {
     pub is_exposed: bool,
     /// User against whose quota it counts until it is deleted.
     pub payer: Option<UserId>,
-    pub optional: RepositoryFields,
-}
-
-optional_fields! {
-    /// Optional fields of a repository.
-    RepositoryFields {}
 }
 
 impl Repository {
@@ -118,11 +111,4 @@ pub struct Store {
     pub manifest_error: Option<String>,
     /// Some of its repositories that the log does not know.
     pub unknown: Vec<RepositoryId>,
-    /// Optional fields.
-    pub optional: StoreFields,
-}
-
-optional_fields! {
-    /// Optional fields of a store.
-    StoreFields {}
 }
