@@ -195,7 +195,9 @@ impl StateMachine {
                     let what = format!("cannot decode the operation at index {index}: {error}");
                     io::Error::new(io::ErrorKind::InvalidData, what)
                 })?;
-                request.operation.check_supported().map_err(io::Error::other)?;
+                if let regent_state::Operation::RaiseFeatureLevel { level } = request.operation {
+                    regent_state::check_level(level).map_err(io::Error::other)?;
+                }
                 let leadership = Leadership {
                     term: leader_id.term,
                     node: NodeId(leader_id.node_id),
@@ -233,10 +235,10 @@ impl StateMachine {
         })
     }
 
-    /// Makes this node's results differ from the other nodes' from now on.
+    /// Makes this node's records differ from the other nodes'.
     #[cfg(feature = "testing")]
-    pub(crate) fn skew(&mut self, by: u64) {
-        self.state.skew(by);
+    pub(crate) fn corrupt(&mut self) {
+        self.state.corrupt();
     }
 
     /// Publishes the state, then sends the responses.

@@ -223,15 +223,15 @@ impl Node {
         self.parts.context.halt_reason()
     }
 
-    /// Makes this node's state diverge from the other nodes' from now on, to test that this is detected.
+    /// Changes a record on this node only, to test that this is detected.
     #[cfg(feature = "testing")]
-    pub async fn skew(&self, by: u64) {
+    pub async fn corrupt(&self) {
         if let Some(raft) = self.parts.context.raft.get() {
-            let skewed = raft.with_state_machine(move |machine| {
-                machine.skew(by);
+            let corrupted = raft.with_state_machine(move |machine| {
+                machine.corrupt();
                 Box::pin(std::future::ready(()))
             });
-            let _ = skewed.await;
+            let _ = corrupted.await;
         }
     }
 

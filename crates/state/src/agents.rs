@@ -28,11 +28,10 @@ use crate::sessions::reported::ReportedSession;
 use crate::sessions::{hosts, sync};
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 use crate::{homes, leases, tokens};
 
 pub(crate) mod copies;
-pub(crate) mod load;
 pub(crate) mod record;
 
 /// Maximum number of replicas of one agent. Each event of the agent lists them all.

@@ -12,8 +12,8 @@ use crate::policy::Permission;
 use crate::record::{Cluster, Quota, RecoveryKey, Restored, Role, User};
 use crate::state::State;
 use crate::store::tables::{AnyRecord, EventKind};
-use crate::store::txn::Txn;
 use crate::templates::builtin;
+use crate::txn::Txn;
 use crate::users::{self, CreateUser};
 use crate::{members, tokens};
 

@@ -12,7 +12,7 @@ use crate::limits::{MAX_COMMANDS, MAX_COMMANDS_EACH, cut};
 use crate::record::{Action, Command, CommandState, Deadline, Payload, Session, Timestamp};
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 pub(crate) mod delivery;
 pub(crate) mod record;

@@ -1,7 +1,7 @@
 //! Events: one per record that an operation changed, in order.
 //!
-//! Events are part of the replicated state. So a client can resume its watch on any node, and the node's own components
-//! (dispatcher, reconcilers) learn from them what was applied. Old events are dropped.
+//! Change sets carry the events, so they have the same ids everywhere, and a client can resume its watch on any node. The node's
+//! own components (dispatcher, reconcilers) learn from them what has changed. Each node drops old events by itself.
 
 use std::fmt;
 

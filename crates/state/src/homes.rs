@@ -30,7 +30,7 @@ use crate::policy::{Permission, has_limits, may_run_on};
 use crate::record::{Action, Agent, Payload, Saves, Session, Template, Timestamp, User};
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 pub(crate) mod claim;
 pub(crate) mod record;

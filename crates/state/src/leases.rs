@@ -21,7 +21,7 @@ use crate::policy::Permission;
 use crate::record::{Agent, Lease, RenewedBy, WaiterLocation};
 use crate::sessions::hosts;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 pub(crate) mod prefixes;
 pub(crate) mod queue;
@@ -199,7 +199,7 @@ pub(crate) fn expire(
     lapsed: &[(LeaseName, Revision, WaiterLocation)],
 ) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
-    if decided != txn.meta.leadership && !faults::seeded(Fault::ForeignExpiry) {
+    if decided != txn.leadership && !faults::seeded(Fault::ForeignExpiry) {
         return Err(Rejection::WrongLeadership);
     }
     let mut ended = 0;

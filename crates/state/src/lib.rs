@@ -1,23 +1,29 @@
-//! Replicated state machine of the control plane.
+//! Replicated state of the control plane, and the rules that change it.
 //!
-//! [`State::apply`] applies one [`Operation`] after another. It is total, synchronous and deterministic: no clock, no
-//! randomness, no I/O, no floats, no unordered maps. Random values and results of slow computations (ids, password
-//! hashes) are part of the operation, and the leader provides the time in [`Meta`]. So all nodes that apply the same
-//! log have the same state, which [`State::digest`] verifies.
+//! A write has two halves. [`Draft::evaluate`] runs the rules for an [`Operation`], and returns the records that they have changed:
+//! a *change set*. [`State::install`] stores those records. Only the second half must be equal in all versions of Regent.
 //!
-//! From top to bottom:
-//! - `apply` and [`operation`]: the content of log entries, and the handler of each
+//! Both are synchronous and deterministic: no clock, no randomness, no I/O. Random values and results of slow computations (ids,
+//! password hashes) are part of the operation, and the time is in [`Meta`].
+//!
+//! The rules, from top to bottom:
+//! - `evaluate` and [`operation`]: all operations, and the handler of each
 //! - `timers`: operations that become due with time
-//! - `sessions`, `agents`, `leases` and the other subjects: each has its record, arguments and handlers
+//! - `sessions`, `agents`, `leases` and the other subjects: each has its arguments and handlers
 //! - [`policy`]: all permissions
-//! - [`State`]: all queries
-//! - `store`: tables, indexes and snapshots. Only its `Txn` changes tables.
+//! - `txn`: the only way for a rule to write. It collects the change set.
+//!
+//! Below them, and importing none of them:
+//! - [`State`]: queries
+//! - `store`: tables, indexes, events, snapshots, and the installation of change sets
+//! - the stored types in [`record`]. Each is in the file `record.rs` of its subject.
 
 mod actor;
 mod agents;
-mod apply;
+mod check;
 mod cluster;
 mod commands;
+mod evaluate;
 pub mod event;
 #[doc(hidden)]
 pub mod faults;
@@ -45,6 +51,7 @@ mod templates;
 mod time;
 mod timers;
 mod tokens;
+mod txn;
 mod usage;
 mod users;
 
@@ -74,6 +81,7 @@ pub mod record {
 }
 
 pub use actor::Identity;
+pub use evaluate::{Draft, Evaluation, EvaluationError};
 pub use event::{Event, EventId};
 pub use homes::saves::SavedHome;
 pub use homes::saves::manifests::{Manifest, ManifestJob, ManifestRecords};
@@ -87,14 +95,14 @@ pub use meta::{Caller, Idempotency, Leadership, Meta};
 pub use operation::{Operation, Request};
 pub use outcome::{Applied, Outcome, Rejection, decode_applied, encode_applied};
 pub use policy::Permission;
-pub use prune::{EVENT_RETENTION_MS, IDEMPOTENCY_RETENTION_MS, MAX_PRUNED};
+pub use prune::{IDEMPOTENCY_RETENTION_MS, MAX_PRUNED};
 pub use restore::{LEASE_FREEZE_MS, MAX_LINEAGE, RestoreError, RestorePlan, revision_at};
 pub use sessions::find::SessionFilter;
 pub use state::{MAX_DELIVERABLE, State};
 pub use store::codec::{CodecError, MAX_ENCODED};
-pub use store::events::Events;
-pub use store::events::{MAX_EVENT_BYTES, MAX_EVENTS};
+pub use store::events::{EVENT_RETENTION_MS, Events, MAX_EVENT_BYTES, MAX_EVENTS};
 pub use store::idempotency::{MAX_RECORDED, MAX_RECORDED_BYTES, MAX_RECORDED_BYTES_EACH, MAX_RECORDED_EACH};
+pub use store::install::Installation;
 pub use store::record::Record;
 pub use store::snapshot::{MAX_CHUNK, RecordReader, Records, StateBuilder, StateDecoder};
 pub use store::tables::{AnyRecord, EventKind, RecordKind, Stored, Tables};

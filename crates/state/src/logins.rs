@@ -12,7 +12,7 @@ use crate::policy::Permission;
 use crate::providers::{self, VerifiedAccount};
 use crate::record::{ApiToken, Subject, User};
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Time for which a login with a password can be renewed, in milliseconds. No provider would ever end a stolen one.
 const MAX_LOCAL_RENEWAL_MS: u64 = 30 * DAY_MS;

@@ -20,8 +20,8 @@ use crate::record::{JoinScope, Member, Subject};
 use crate::sessions::hosts;
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
 use crate::tokens::{self, CreateToken};
+use crate::txn::Txn;
 
 /// Arguments of [`Operation::JoinMachine`](crate::Operation::JoinMachine).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

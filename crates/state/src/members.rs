@@ -12,8 +12,8 @@ use crate::policy::Permission;
 use crate::record::{ApiToken, JoinScope, Member, Subject};
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
-use crate::store::txn::Txn;
 use crate::tokens::{self, CreateToken};
+use crate::txn::Txn;
 
 pub(crate) mod record;
 

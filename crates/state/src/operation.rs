@@ -15,7 +15,7 @@ use regent_types::{
 };
 
 use crate::homes::saves::manifests::Manifest;
-use crate::level::{LATEST_LEVEL, UnsupportedLevel, check_level};
+use crate::level::LATEST_LEVEL;
 use crate::meta::{Caller, Idempotency, Leadership};
 use crate::outcome::Applied;
 use crate::record::{
@@ -23,7 +23,7 @@ use crate::record::{
     Store, WaiterLocation,
 };
 use crate::store::codec::{self, CodecError};
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 use crate::{
     agents, cluster, commands, faults, homes, leases, logins, machines, members, providers, prune, sessions,
     templates, tokens, users,
@@ -681,12 +681,9 @@ impl Operation {
         }
     }
 
-    /// Returns an error if it raises the cluster to a feature level that this program does not support. The program
-    /// must stop then, because it could not apply the operations that follow.
-    pub fn check_supported(&self) -> Result<(), UnsupportedLevel> {
-        if let Self::RaiseFeatureLevel { level } = self {
-            check_level(*level)?;
-        }
-        Ok(())
+    /// Returns the name of the variant. Slow, because it formats the arguments, too.
+    pub(crate) fn name(&self) -> String {
+        let text = format!("{self:?}");
+        text.chars().take_while(char::is_ascii_alphanumeric).collect()
     }
 }

@@ -17,8 +17,8 @@ use crate::record::{
 };
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
 use crate::tokens::{self, CreateToken};
+use crate::txn::Txn;
 
 pub(crate) mod link;
 pub(crate) mod names;

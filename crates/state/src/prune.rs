@@ -12,13 +12,11 @@ use crate::record::{Command, Home, Timestamp};
 use crate::sessions::requests::expire;
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 use crate::{homes, tokens};
 
 /// Retention of idempotency keys, in milliseconds.
 pub const IDEMPOTENCY_RETENTION_MS: u64 = 24 * 3_600_000;
-/// Retention of events, in milliseconds. The number of events is limited as well.
-pub const EVENT_RETENTION_MS: u64 = 3_600_000;
 /// Maximum number of records per operation.
 pub const MAX_PRUNED: usize = 1_000;
 /// Records may exceed their retention by this time, in milliseconds, so that one operation deletes many at once.
@@ -31,7 +29,6 @@ enum Expired {
     Home(HomeId),
     IdempotencyKey([u8; 16]),
     Token(TokenId),
-    OldestEvent,
 }
 
 impl State {
@@ -51,7 +48,6 @@ impl State {
             .cloned();
         let token = index.token_expiry.get_min().cloned();
         let key = self.recorded.oldest();
-        let event = self.events.first();
         let oldest = [
             command.map(|(at, id)| (at.plus(ENDED_RETENTION_MS), Expired::Command(id))),
             session
@@ -62,7 +58,6 @@ impl State {
                 .map(|(at, id)| (*at, Expired::Home(*id))),
             key.map(|(at, key)| (at.plus(IDEMPOTENCY_RETENTION_MS), Expired::IdempotencyKey(key))),
             token.map(|(at, id)| (at, Expired::Token(id))),
-            event.map(|(_, event)| (event.at.plus(EVENT_RETENTION_MS), Expired::OldestEvent)),
         ];
         let mut due = oldest
             .into_iter()
@@ -91,7 +86,6 @@ pub(crate) fn prune(txn: &mut Txn<'_>) -> Applied {
             }
             Expired::IdempotencyKey(key) => txn.delete_recorded(key),
             Expired::Token(id) => tokens::revoke(txn, &id, "its token has expired"),
-            Expired::OldestEvent => txn.drop_event(),
         }
         deleted += 1;
     }

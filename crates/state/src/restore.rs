@@ -14,7 +14,7 @@
 //! - API tokens are revoked unless the operator keeps them. Otherwise tokens that were revoked after the backup would
 //!   be valid again.
 //!
-//! The changes use a `Txn` like an operation, so indexes, usage, events and digest are updated. But there is no log
+//! The changes are evaluated and installed like those of an operation. But there is no log
 //! entry: the new cluster starts from a snapshot of the result.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,14 +26,14 @@ use regent_types::{ClusterId, LeaseName, NodeId, Revision, TokenId, UserName};
 use crate::actor::Actor;
 use crate::leases::queue;
 use crate::level::supported_level;
-use crate::meta::{Leadership, Meta};
-use crate::outcome::Outcome;
+use crate::meta::Leadership;
 use crate::record::{Cluster, Lease, Member, RecoveryKey, Restored, Role, StateVersion, Subject, User};
 use crate::sessions::exclusive::{self, PreviousAgent};
 use crate::sessions::hosts;
 use crate::state::State;
+use crate::store::codec;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::{Journal, Txn};
 use crate::{agents, commands, sessions, tokens};
 
 /// Start of [`revision_at`]: 2025-01-01 in milliseconds since the Unix epoch.
@@ -67,8 +67,6 @@ pub struct RestorePlan {
     pub http: String,
     /// Log index of the restore: the one after the last applied entry.
     pub index: u64,
-    /// Raft term of the restore.
-    pub term: u64,
     /// Wall clock time in milliseconds.
     pub at: u64,
     /// All new revisions are higher than this one. Needed only after a restore with a clock that was ahead.
@@ -126,20 +124,16 @@ impl State {
             return Err(RestoreError::LockedOut);
         }
 
-        let mut state = self.clone();
-        state.revision_base = revision.0 - plan.index;
-        state.revision = revision;
-        state.now = state.now.max(plan.at);
-        let meta = Meta {
-            revision: state.revision,
-            leadership: Leadership {
-                term: plan.term,
-                node: plan.node,
-            },
-            at: state.now,
-        };
-        state.contribution.begin(state.digest, meta.revision);
-        let mut txn = Txn::new(&mut state, &meta, Actor::Node(plan.node));
+        let mut draft = self.clone();
+        draft.revision = revision;
+        draft.now = draft.now.max(plan.at);
+        let mut journal = Journal::default();
+        let mut txn = Txn::new(
+            &mut draft,
+            &mut journal,
+            Leadership::default(),
+            Actor::Node(plan.node),
+        );
         set_identity(&mut txn, identity, plan, self.revision);
         sessions::commands::assume_started(&mut txn);
         sessions::homes::restore(&mut txn);
@@ -148,7 +142,12 @@ impl State {
         revoke_host_leases(&mut txn);
         fail_commands(&mut txn);
         replace_tokens(&mut txn, plan, admin);
-        state.digest = state.contribution.finish(&Ok(Outcome::Done));
+
+        let changes = codec::encode(supported_level(), &journal.finish(&draft));
+        let mut state = self.clone();
+        let installed = changes.and_then(|changes| state.install(&changes));
+        let _ = installed.expect("a program can encode and install its own changes");
+        state.revision_base = revision.0 - plan.index;
         Ok(state)
     }
 }

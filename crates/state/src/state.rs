@@ -1,7 +1,7 @@
 //! The replicated state: its tables and all queries.
 //!
 //! Tables are persistent ordered maps. A clone copies only a few pointers, so every reader gets an immutable snapshot.
-//! Only a `Txn` changes tables.
+//! Only installing a change set changes the state of a node.
 
 use std::fmt::Display;
 use std::ops::Deref;
@@ -22,12 +22,11 @@ use crate::outcome::Rejection;
 use crate::record::{
     Agent, ApiToken, Candidate, Cluster, Command, LeasePrefix, Restored, Role, Session, Subject, User,
 };
-use crate::sessions::reported::SessionSummary;
-use crate::store::digest::Contribution;
 use crate::store::events::Events;
 use crate::store::idempotency::RecordedResults;
 use crate::store::index::Indexes;
-use crate::store::recent::RecentValues;
+use crate::store::index::SessionSummary;
+use crate::store::share::RecentValues;
 use crate::store::tables::{Stored, Tables};
 
 /// Maximum number of commands that [`State::deliverable`] returns.
@@ -48,10 +47,7 @@ pub struct State {
     /// Highest id that a home has got.
     pub(crate) last_home: HomeId,
     pub(crate) index: Indexes,
-    pub(crate) contribution: Contribution,
     pub(crate) recent: RecentValues,
-    #[cfg(any(test, feature = "testing"))]
-    pub(crate) skew: u64,
 }
 
 impl Deref for State {
@@ -128,7 +124,7 @@ impl State {
         self.now.saturating_add_signed(self.time_offset.saturating_neg())
     }
 
-    /// Returns the rolling digest of all results and changed records since the first operation.
+    /// Returns a hash of all change sets since the first one. States with equal digests have installed the same sets.
     pub fn digest(&self) -> u64 {
         self.digest
     }
@@ -419,9 +415,21 @@ impl State {
         self.recorded.by_key.len()
     }
 
-    /// Injects a fault: the state diverges from that of other nodes from now on.
-    #[cfg(any(test, feature = "testing"))]
-    pub fn skew(&mut self, by: u64) {
-        self.skew = by;
+    /// Returns the number of records in all tables, and of idempotency keys.
+    pub fn record_count(&self) -> u64 {
+        (self.tables.rows() + self.recorded.by_key.len()) as u64
+    }
+
+    /// Injects a fault: changes a record without a change set, as bad memory would.
+    #[cfg(feature = "testing")]
+    pub fn corrupt(&mut self) {
+        let mut template = self
+            .templates()
+            .values()
+            .next()
+            .expect("it has built-in ones")
+            .clone();
+        Arc::make_mut(&mut template).updated_at.0 += 1;
+        self.tables.insert(&template, &mut self.index);
     }
 }

@@ -1,16 +1,14 @@
-//! Storage of the records in memory: tables, indexes, events and snapshots.
+//! Storage of the records in memory: tables, indexes, events, snapshots and change sets.
 //!
-//! `tables` lists the tables. Everything else here works for any table of that list.
+//! `tables` lists the tables. Nothing here imports a rule, because nodes of different versions must store the same records.
 
-mod check;
+pub(crate) mod changes;
 pub(crate) mod codec;
-mod correction;
-pub(crate) mod digest;
 pub(crate) mod events;
 pub(crate) mod idempotency;
 pub(crate) mod index;
-pub(crate) mod recent;
+pub(crate) mod install;
 pub(crate) mod record;
+pub(crate) mod share;
 pub(crate) mod snapshot;
 pub(crate) mod tables;
-pub(crate) mod txn;

@@ -10,8 +10,8 @@ use crate::outcome::{Applied, Outcome, Rejection, check_limit, check_revision};
 use crate::policy::Permission;
 use crate::record::{Manifest, Template, TemplateSettings};
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
 use crate::time::Timestamp;
+use crate::txn::Txn;
 
 pub(crate) mod builtin;
 pub(crate) mod record;

@@ -17,7 +17,7 @@ use crate::policy::Permission;
 use crate::record::{ApiToken, JoinScope, RenewalKey, Role, Subject, User};
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 pub(crate) mod record;
 

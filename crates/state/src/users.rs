@@ -14,7 +14,7 @@ use crate::record::{ProviderAccount, Quota, Role, Subject, Usage, User};
 use crate::sessions::requests::{Ending, stop_live};
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 use crate::{commands, leases, sessions, tokens};
 
 mod audience;

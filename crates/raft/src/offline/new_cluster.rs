@@ -126,7 +126,6 @@ pub(super) async fn create(
         peer: founder.peer.clone(),
         http: founder.http.clone(),
         index: start.index,
-        term: start.leader_id.term,
         at: terms.at,
         above: terms.above,
         keep_tokens: terms.keep_tokens,

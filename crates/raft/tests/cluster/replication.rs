@@ -352,7 +352,7 @@ async fn diverged_node_stops_serving() -> Test {
     let cluster = Cluster::start().await;
     cluster.connected().await;
     let odd = cluster.leader().await;
-    cluster.nodes[&odd].skew(1).await;
+    cluster.nodes[&odd].corrupt().await;
     let other = cluster.follower().await;
     // The injected fault changes the timestamp of a template. Then write past two checkpoints.
     let put = Operation::PutTemplate(Box::new(PutTemplate {

@@ -13,7 +13,7 @@ use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::record::{Agent, Connection, RefusedCopy};
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Maximum number of copies that an agent remembers. Each of its events lists them. The one that was seen longest ago makes room.
 const MAX_COPIES: usize = 64;

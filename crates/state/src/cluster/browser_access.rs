@@ -12,7 +12,7 @@ use crate::policy::Permission;
 use crate::record::{BrowserAccess, BrowserSettings, CertificateSource, Cluster, IssuerKey, Order};
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Time between the first two attempts. It doubles with each further one.
 const MIN_ORDER_BACKOFF_MS: u64 = 60_000;

@@ -13,8 +13,8 @@ use crate::policy::Permission;
 use crate::record::{Cluster, KeyPart, RecoveryKey, Subject};
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
 use crate::tokens;
+use crate::txn::Txn;
 
 impl State {
     /// Returns the CA of the cluster, if the nodes issue their own certificates.

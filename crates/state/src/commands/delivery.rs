@@ -23,7 +23,7 @@ use crate::sessions::commands as effects;
 use crate::sessions::hosts;
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Epoch of a command that was not acknowledged in time and will be sent again.
 const NO_CONNECTION: Epoch = Epoch(0);

@@ -17,7 +17,7 @@ use crate::sessions::requests::{self, SessionOperation};
 use crate::sessions::sleep;
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Arguments of [`Operation::CreateCommand`](crate::Operation::CreateCommand).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,7 +17,7 @@ use crate::limits::ENDED_RETENTION_MS;
 use crate::outcome::Rejection;
 use crate::record::{Agent, Payload, Saves, Session, User};
 use crate::state::State;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Home that a session is about to get.
 #[derive(Debug, Clone)]

@@ -40,7 +40,7 @@ use crate::limits::{MAX_OLD_COPIES, REPOSITORY_RETENTION_MS};
 use crate::record::{Agent, Isolation, Move, MovePhase, Placement, SaveRules, Session, Sleep};
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 mod events;
 mod history;

@@ -18,7 +18,7 @@ use crate::outcome::{Applied, Rejection};
 use crate::policy::Permission;
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 impl State {
     /// Returns true if a home is in the trash, and only the stores have its files.

@@ -13,7 +13,7 @@ use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::Permission;
 use crate::record::{Agent, LeasePrefix, User};
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Reserves a prefix, or replaces the users and agents for which it is reserved.
 pub(crate) fn set(txn: &mut Txn<'_>, name: &LeaseName, holders: &BTreeSet<Principal>) -> Applied {

@@ -20,7 +20,7 @@ use crate::policy::{Permission, owner_may};
 use crate::record::{Candidate, RenewedBy, WaiterLocation};
 use crate::store::record::Record as _;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Arguments of [`Operation::Campaign`](crate::Operation::Campaign).
 ///

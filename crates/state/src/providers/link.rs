@@ -11,7 +11,7 @@ use super::{accounts, sign_out};
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::record::{IdentityProvider, ProviderAccount, User};
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 use crate::users::require_other_admin;
 
 /// Arguments of [`Operation::LinkAccounts`](crate::Operation::LinkAccounts).

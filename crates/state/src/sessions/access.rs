@@ -8,7 +8,7 @@ use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::record::Session;
 use crate::store::tables::{AnyRecord, EventKind};
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Kind of an access to a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,7 +18,7 @@ use crate::limits::{SEND_TIMEOUT_MS, SESSION_MARGIN_MS, cut};
 use crate::outcome::Rejection;
 use crate::record::{Action, Command, Deadline, Files, HomeState, Note, Payload, Session, SessionState};
 use crate::state::State;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Returns the session that is waiting for this command.
 pub(crate) fn waiting_session(state: &State, command: &Command) -> Option<Arc<Session>> {

@@ -22,7 +22,7 @@ use crate::record::{
 };
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Arguments of [`Operation::CreateSession`](crate::Operation::CreateSession).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,8 +54,8 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
     }
     let user = &txn.state().require::<User>(&op.user)?.clone();
     let template = &require_template(txn, &op.template, user)?;
-    let options = txn.share_options(&resolve::options(template, user, &op.choices)?);
-    let tags = txn.share_tags(&op.tags);
+    let options = Arc::new(resolve::options(template, user, &op.choices)?);
+    let tags = op.tags.clone();
 
     let state = txn.state();
     let name = name_for(state, op, user, &options)?;

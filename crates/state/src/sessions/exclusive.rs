@@ -16,7 +16,7 @@ use crate::outcome::Rejection;
 use crate::record::{HostGrant, Lease, RenewedBy, Session};
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Choice for a waiting exclusive session whose previous agent may come back: that agent has a revoked lease, or is offline but
 /// not lost yet.

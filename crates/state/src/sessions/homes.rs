@@ -21,7 +21,7 @@ use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::record::{AfterStop, Session, SessionHome, User};
 use crate::state::State;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Applies the request of a user about saves. Returns the home, or the new one of a copy.
 pub(crate) fn request_save(txn: &mut Txn<'_>, path: &HomePath, request: &SaveRequest) -> Applied {

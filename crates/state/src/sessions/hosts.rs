@@ -40,7 +40,7 @@ use crate::policy::Permission;
 use crate::record::{Action, AfterStop, Agent, Command, CommandState, Lease, Payload, Saves, Session, Sleep};
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Number of agents from which a majority of offline ones pauses replacements.
 const MIN_AGENTS_FOR_PAUSE: usize = 3;

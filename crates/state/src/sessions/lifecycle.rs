@@ -24,7 +24,7 @@ use crate::record::{
 };
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Reason why a generation starts.
 #[derive(Debug, Clone, Copy)]

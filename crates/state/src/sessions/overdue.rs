@@ -15,7 +15,7 @@ use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::record::{Command, Note, Session, SessionState, Timestamp};
 use crate::state::State;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Fails the transition, or extends the deadline of a session that is being stopped. Changes nothing if the session has
 /// changed since `changed` or its agent is offline.

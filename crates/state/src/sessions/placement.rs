@@ -17,7 +17,6 @@ use regent_types::AgentId;
 use self::obstacle::{Obstacle, incompatibility, mismatch, missing_capacity, unsuitability};
 use super::exclusive::PreviousAgent;
 use super::{loss_policy, quota};
-use crate::agents::load::Load;
 use crate::homes::claim::{Claim, Place};
 use crate::homes::saves::SavedHome;
 use crate::limits::{MAX_PLACEMENT_REASONS, MAX_PROMISED, MAX_PROMISED_EACH, cut};
@@ -26,6 +25,7 @@ use crate::record::{
     Agent, Files, Isolation, Needs, SaveProfile, Saves, Session, SessionHome, SessionOptions, Sleep, Usage,
 };
 use crate::state::State;
+use crate::store::index::load::Load;
 
 mod catalogue;
 mod obstacle;

@@ -169,6 +169,13 @@ impl Session {
         self.agent.is_none() && self.state.sleep().is_some()
     }
 
+    /// Returns the session with an empty text of its manifest.
+    pub(crate) fn without_manifest(&self) -> Self {
+        let mut session = self.clone();
+        session.manifest.text = ArcStr::new();
+        session
+    }
+
     /// Returns the session with the URL and metadata that its agent reported. Ignores metadata that is too large.
     pub(crate) fn with_details(&self, url: Option<&str>, metadata: Option<&str>) -> Self {
         let mut session = self.clone();

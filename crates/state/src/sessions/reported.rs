@@ -6,6 +6,7 @@ use regent_types::{HomeId, Revision, SessionName, StartId};
 use serde::{Deserialize, Serialize};
 
 use crate::record::{Exit, Session};
+use crate::store::index::SessionSummary;
 
 /// A session as its agent reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,28 +77,7 @@ pub enum ReportedState {
     Failed,
 }
 
-/// Fields of a session that its agent reports, in the index by agent.
-///
-/// An agent that reconnects reports all its sessions, and usually none of them has changed. Reading thousands of records
-/// would delay all other operations, so the reports are compared with these summaries first.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct SessionSummary {
-    pub(crate) state: StateKind,
-    generation: u32,
-    started: Revision,
-    url: Option<ArcStr>,
-}
-
 impl SessionSummary {
-    pub(crate) fn of(session: &Session) -> Self {
-        Self {
-            state: session.state.kind(),
-            generation: session.generation,
-            started: session.started,
-            url: session.url.clone(),
-        }
-    }
-
     /// Returns true if the session is running or hibernated, and the report would not change it.
     pub(crate) fn matches(&self, report: &ReportedSession) -> bool {
         let ReportedSession {

@@ -17,7 +17,7 @@ use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::record::{Note, Session, SessionState};
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Arguments of [`Operation::ReportSession`](crate::Operation::ReportSession).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -20,7 +20,7 @@ use crate::record::{
 };
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Arguments of [`Operation::PatchSession`](crate::Operation::PatchSession). `None` leaves a field unchanged,
 /// `Some(None)` removes a limit.
@@ -89,7 +89,7 @@ pub(crate) fn patch(txn: &mut Txn<'_>, op: &PatchSession) -> Applied {
     }
     let mut session = Session::clone(&session);
     if let Some(tags) = &op.tags {
-        session.tags = txn.share_tags(tags);
+        session.tags = tags.clone();
     }
     if op.idle_timeout.is_some() || op.max_duration.is_some() {
         let mut options = SessionOptions::clone(&session.options);
@@ -101,7 +101,7 @@ pub(crate) fn patch(txn: &mut Txn<'_>, op: &PatchSession) -> Applied {
             options.max_duration = duration;
             options.chosen.max_duration = duration;
         }
-        session.options = txn.share_options(&options);
+        session.options = Arc::new(options);
     }
     make_room(txn, &session)?;
     Ok(txn.put(EventKind::SessionUpdated, session).into())
@@ -129,7 +129,7 @@ pub(crate) fn share(txn: &mut Txn<'_>, name: &SessionName, with: &Audience, is_s
         return Ok(session.into());
     }
     let session = Session {
-        options: txn.share_options(&options),
+        options: Arc::new(options),
         ..Session::clone(&session)
     };
     make_room(txn, &session)?;

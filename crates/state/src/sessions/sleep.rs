@@ -24,7 +24,7 @@ use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::record::{Action, AfterStop, Command, Isolation, Session, SessionState, SessionTimer, Sleep};
 use crate::state::State;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Hibernates a running session, or takes a wake out of the queue.
 pub(crate) fn hibernate(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {

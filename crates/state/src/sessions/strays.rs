@@ -9,7 +9,7 @@ use crate::homes;
 use crate::limits::MAX_QUEUE;
 use crate::record::{Action, Session};
 use crate::state::State;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Stops a live program that an agent reports while it is connected, unless the agent should have a session of that name.
 /// Returns true if the program is such a stray.

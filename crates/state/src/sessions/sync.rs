@@ -23,7 +23,7 @@ use crate::limits::{
 };
 use crate::record::{Action, AfterStop, Note, Session, SessionState};
 use crate::state::State;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Called when a connection has become the leading one. Restarts deadlines, and reconciles the sessions if the agent
 /// has reported them.

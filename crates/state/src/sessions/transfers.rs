@@ -29,7 +29,7 @@ use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::record::{HomeState, MovePhase, Save, Saves, Session, SessionState};
 use crate::state::State;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Bound of the loop in [`settle`]. A home takes fewer steps than this before it has to wait for a job.
 const MAX_STEPS: usize = 8;

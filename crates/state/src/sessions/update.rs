@@ -15,7 +15,7 @@ use crate::homes::claim;
 use crate::outcome::{Applied, Rejection, check_revision};
 use crate::policy::{Permission, may_use_size};
 use crate::record::{Choices, Manifest, OwnProgram, Resources, Session, SessionOptions, Template, User};
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Arguments of [`Operation::UpdateSession`](crate::Operation::UpdateSession).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -34,6 +34,9 @@ pub enum CodecError {
     /// The bytes are not a valid encoding.
     #[error("the bytes are not a valid encoding")]
     Decode(#[source] bincode::Error),
+    /// A change set refers to a record that does not exist.
+    #[error("the change set refers to a record that does not exist")]
+    Reference,
     /// The snapshot is incomplete or corrupt.
     #[error("the snapshot is incomplete or corrupt: {0}")]
     Snapshot(String),

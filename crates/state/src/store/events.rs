@@ -16,6 +16,8 @@ use super::tables::AnyRecord;
 use crate::event::{Event, EventId};
 use crate::record::Subject;
 
+/// Retention of events, in milliseconds. They are dropped at the next change after that.
+pub const EVENT_RETENTION_MS: u64 = 3_600_000;
 /// Maximum number of events without a gap. Covers some minutes of heavy use, so that clients can resume a watch.
 pub const MAX_EVENTS: usize = 20_000;
 /// Maximum encoded size of these events in bytes. Records can have some hundred kilobytes, and each change of a record is

@@ -19,16 +19,30 @@ pub const MAX_RECORDED_BYTES_EACH: u64 = 16 << 20;
 /// Maximum size of all recorded results in bytes.
 pub const MAX_RECORDED_BYTES: u64 = 256 << 20;
 
-/// Result that is returned when an idempotency key is used again.
+/// Result that is returned when an idempotency key is used again. A change set has another form `A` of the result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RecordedResult {
+pub(crate) struct RecordedResult<A = Applied> {
     pub(crate) key: [u8; 16],
     /// User or agent that used the key.
     pub(crate) by: Option<Principal>,
     pub(crate) body: [u8; 16],
     pub(crate) at: Timestamp,
     pub(crate) revision: Revision,
-    pub(crate) applied: Applied,
+    pub(crate) applied: A,
+}
+
+impl<A> RecordedResult<A> {
+    /// Returns a copy with another form of the result.
+    pub(crate) fn with<B>(&self, applied: B) -> RecordedResult<B> {
+        RecordedResult {
+            key: self.key,
+            by: self.by.clone(),
+            body: self.body,
+            at: self.at,
+            revision: self.revision,
+            applied,
+        }
+    }
 }
 
 /// All recorded results. Cheap to clone.
@@ -41,7 +55,7 @@ pub(crate) struct RecordedResults {
 
 impl RecordedResults {
     /// Adds a result, or replaces that of the same key.
-    pub(super) fn insert(&mut self, recorded: &Arc<RecordedResult>) {
+    pub(crate) fn insert(&mut self, recorded: &Arc<RecordedResult>) {
         let bytes = codec::size(&recorded.applied);
         if let Some(old) = self.by_key.insert(recorded.key, recorded.clone()) {
             self.remove_from_indexes(&old);
@@ -53,7 +67,7 @@ impl RecordedResults {
         self.all.add(recorded, bytes);
     }
 
-    pub(super) fn remove(&mut self, key: [u8; 16]) {
+    pub(crate) fn remove(&mut self, key: [u8; 16]) {
         if let Some(old) = self.by_key.remove(&key) {
             self.remove_from_indexes(&old);
         }
@@ -78,7 +92,7 @@ impl RecordedResults {
     }
 
     /// Returns the next key to delete if this user or agent, or the cluster, has too many.
-    pub(super) fn beyond_limits(&self, of: Option<&Principal>) -> Option<[u8; 16]> {
+    pub(crate) fn beyond_limits(&self, of: Option<&Principal>) -> Option<[u8; 16]> {
         of.and_then(|of| self.by_principal.get(of))
             .and_then(|keys| keys.oldest_beyond(MAX_RECORDED_EACH, MAX_RECORDED_BYTES_EACH))
             .or_else(|| self.all.oldest_beyond(MAX_RECORDED, MAX_RECORDED_BYTES))

@@ -2,7 +2,13 @@
 //!
 //! Each index is a pure function of the records. It is updated with every change of a record, is not part of snapshots,
 //! and is rebuilt after a snapshot was loaded.
+//!
+//! A change set stores its records in another order than the rules have written them. So a unique value, such as a name, can
+//! reach its new record before it has left the old one.
 
+pub(crate) mod load;
+
+use arcstr::ArcStr;
 use imbl::{OrdMap, OrdSet};
 
 use regent_types::session::SessionState as StateKind;
@@ -11,12 +17,11 @@ use regent_types::{
     TokenId, UserId,
 };
 
-use crate::agents::load::Load;
+use self::load::Load;
 use crate::record::{
     Agent, ApiToken, Candidate, Command, CommandState, Home, Lease, Saves, Session, SessionTimer, Subject,
     Timestamp,
 };
-use crate::sessions::reported::SessionSummary;
 
 /// A rule that becomes due at some time, and its record. `crate::timers` returns the operation for each.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -122,7 +127,10 @@ impl Indexes {
 
     pub(super) fn change_candidate(&mut self, old: Option<&Candidate>, new: Option<&Candidate>) {
         if let Some(old) = old {
-            self.candidacies.remove(&(old.lease.clone(), old.id.clone()));
+            let candidacy = (old.lease.clone(), old.id.clone());
+            if self.candidacies.get(&candidacy) == Some(&old.place) {
+                self.candidacies.remove(&candidacy);
+            }
             let place = (old.lease.clone(), old.place);
             drop_from_set(&mut self.candidacies_of, &old.owner, &place);
             if let Some(length @ 2..) = self.queue_lengths.remove(&old.lease) {
@@ -146,7 +154,13 @@ impl Indexes {
     }
 
     pub(super) fn change_home(&mut self, old: Option<&Home>, new: Option<&Home>) {
-        if let Some((old, user)) = old.and_then(|old| Some((old, old.user_id?))) {
+        if let Some((old, user)) = old.and_then(|old| Some((old, old.user_id?)))
+            && self
+                .homes_of_user
+                .get(&user)
+                .and_then(|homes| homes.get(&old.name))
+                == Some(&old.id)
+        {
             drop_from_map(&mut self.homes_of_user, &user, &old.name);
         }
         if let Some((new, user)) = new.and_then(|new| Some((new, new.user_id?)))
@@ -366,7 +380,9 @@ impl Indexes {
         let Some(ApiToken { id, .. }) = new.or(old) else {
             return;
         };
-        if let Some(old) = old {
+        if let Some(old) = old
+            && self.token_hashes.get(&old.hash) == Some(id)
+        {
             self.token_hashes.remove(&old.hash);
         }
         self.token_hashes.extend(new.map(|new| (new.hash, id.clone())));
@@ -376,6 +392,29 @@ impl Indexes {
         change_in_map(&mut self.made_by, old.and_then(login), new.and_then(login), id);
         let expiry = |token: &ApiToken| Some((token.kept_until()?, id.clone()));
         change_in_set(&mut self.token_expiry, old.and_then(expiry), new.and_then(expiry));
+    }
+}
+
+/// Fields of a session that its agent reports, in the index by agent.
+///
+/// An agent that reconnects reports all its sessions, and usually none of them has changed. Reading thousands of records
+/// would delay all other operations, so the reports are compared with these summaries first.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct SessionSummary {
+    pub(crate) state: StateKind,
+    pub(crate) generation: u32,
+    pub(crate) started: Revision,
+    pub(crate) url: Option<ArcStr>,
+}
+
+impl SessionSummary {
+    pub(crate) fn of(session: &Session) -> Self {
+        Self {
+            state: session.state.kind(),
+            generation: session.generation,
+            started: session.started,
+            url: session.url.clone(),
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Encodes a state as a snapshot, in chunks of bounded size, and decodes it.
 //!
 //! A snapshot consists of the feature level, a header, all records in the order of their tables, and a trailer with the number of
-//! records and the content digest. Each item is prefixed with its length. Indexes are not included; the decoder builds them.
+//! records and their digest. Each item is prefixed with its length. Indexes are not included; the decoder builds them.
 //! The decoder returns a state only if the trailer matches the records that it has read, so a truncated or corrupt snapshot
 //! is never used.
 
@@ -20,7 +20,7 @@ use regent_types::{HomeId, Revision};
 use self::command_indexes::CommandIndexBuilder;
 use super::codec::{self, CodecError, MAX_ENCODED};
 use super::idempotency::RecordedResult;
-use super::recent::RecentValues;
+use super::share::{RecentValues, share_with_current};
 use super::tables::{AnyRecord, Writable as _};
 use crate::event::{Event, EventId};
 use crate::faults::{self, Fault};
@@ -56,7 +56,7 @@ impl State {
     /// Encodes the state in chunks of at most [`MAX_CHUNK`] bytes.
     pub fn encode_chunks(&self) -> impl Iterator<Item = Vec<u8>> {
         let mut items = self.items();
-        let mut content = ContentDigest::new(&self.header());
+        let mut content = ItemDigest::new(&self.header());
         let level = self.feature_level();
         let mut pending = vec![codec::level_byte(level)];
         frame(&mut pending, level, &Item::Header(self.header()));
@@ -80,17 +80,21 @@ impl State {
         })
     }
 
-    /// Returns a hash of all tables. States with equal content have equal hashes, regardless
-    /// of revision, time and rolling digest. Expensive: it encodes everything.
+    /// Returns a hash of all tables and idempotency keys. It is equal in all versions of Regent, and does not cover the revision, the
+    /// time or the events. Expensive: it encodes all records.
     pub fn content_digest(&self) -> u64 {
-        let mut content = ContentDigest::new(&self.header());
+        let records = self.tables.all().map(Item::Record);
+        let recorded = self.recorded.by_key.values().cloned().map(Item::RecordedResult);
+        let level = self.feature_level();
+        let mut hash = Xxh3::new();
+        hash.update(&self.last_home.0.to_le_bytes());
         let mut buffer = Vec::new();
-        for item in self.items() {
+        for item in records.chain(recorded) {
             buffer.clear();
-            let at = frame(&mut buffer, self.feature_level(), &item);
-            content.item(&buffer[at..]);
+            frame(&mut buffer, level, &item);
+            hash.update(&buffer);
         }
-        content.finish().1
+        hash.digest()
     }
 
     fn header(&self) -> Header {
@@ -107,7 +111,7 @@ impl State {
 
     /// Returns the number of records, which is that of [`State::items`].
     fn rows(&self) -> u64 {
-        (self.tables.rows() + self.recorded.by_key.len() + self.events.len()) as u64
+        self.record_count() + self.events.len() as u64
     }
 
     fn items(&self) -> impl Iterator<Item = Item> {
@@ -134,20 +138,20 @@ pub(crate) fn frame(buffer: &mut Vec<u8>, level: u32, item: &Item) -> usize {
     start + 4
 }
 
-/// Computes the content digest.
-struct ContentDigest {
+/// Computes the digest in the trailer.
+struct ItemDigest {
     hash: Xxh3,
     records: u64,
 }
 
-impl fmt::Debug for ContentDigest {
+impl fmt::Debug for ItemDigest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let digest = format_args!("{:016x}", self.hash.digest());
-        f.debug_tuple("ContentDigest").field(&digest).finish()
+        f.debug_tuple("ItemDigest").field(&digest).finish()
     }
 }
 
-impl ContentDigest {
+impl ItemDigest {
     fn new(header: &Header) -> Self {
         let mut hash = Xxh3::new();
         let EventId(floor, number) = header.events_floor;
@@ -206,7 +210,7 @@ pub struct RecordReader {
     /// `None` before the first byte.
     level: Option<u32>,
     /// Digest of the records so far; `None` before the header.
-    content: Option<ContentDigest>,
+    content: Option<ItemDigest>,
     recent: RecentValues,
     /// All manifests so far. Sessions of one template share its manifest in memory.
     manifests: BTreeSet<ArcStr>,
@@ -251,7 +255,7 @@ impl RecordReader {
             let encoded = &self.pending[from..to];
             let mut item = codec::read(level, encoded)?;
             match (&item, &mut self.content) {
-                (Item::Header(header), content @ None) => *content = Some(ContentDigest::new(header)),
+                (Item::Header(header), content @ None) => *content = Some(ItemDigest::new(header)),
                 (Item::Header(_), Some(_)) | (_, None) => {
                     return Err(CodecError::Snapshot(
                         "the header is missing or duplicated".to_owned(),
@@ -273,23 +277,18 @@ impl RecordReader {
     /// Replaces fields by equal ones of earlier records. The next record then reuses the freed memory, which costs much less
     /// than freeing it in the builder's thread.
     fn share_fields(&mut self, record: &mut AnyRecord) {
-        match record {
-            AnyRecord::Session(session) => {
-                let session = Arc::make_mut(session);
-                deduplicate(&mut self.manifests, &mut session.manifest.text);
-                self.recent.share_fields(session);
-            }
-            AnyRecord::Template(template) => {
-                deduplicate(&mut self.manifests, &mut Arc::make_mut(template).manifest.text);
-            }
-            AnyRecord::Command(command) => self.recent.share_agent(&mut Arc::make_mut(command).agent),
-            _ => {}
-        }
+        self.recent.share(record);
+        let manifest = match record {
+            AnyRecord::Session(session) => &mut Arc::make_mut(session).manifest,
+            AnyRecord::Template(template) => &mut Arc::make_mut(template).manifest,
+            _ => return,
+        };
+        deduplicate(&mut self.manifests, &mut manifest.text);
     }
 
     /// Returns the number of records so far and their digest.
     fn digest(&self) -> (u64, u64) {
-        self.content.as_ref().map_or((0, 0), ContentDigest::finish)
+        self.content.as_ref().map_or((0, 0), ItemDigest::finish)
     }
 }
 
@@ -327,7 +326,7 @@ impl StateBuilder {
         }
         if found != content {
             return Err(CodecError::Snapshot(format!(
-                "its content digest is {found:016x}, not {content:016x}"
+                "its digest is {found:016x}, not {content:016x}"
             )));
         }
         if reader.level != Some(self.state.feature_level()) {
@@ -363,7 +362,7 @@ impl StateBuilder {
             Item::Record(record) => state.tables.insert_any(record, &mut state.index),
             Item::RecordedResult(r) => state.recorded.insert(&r),
             Item::Event(id, mut r) => {
-                share_record(state, &mut Arc::make_mut(&mut r).record);
+                share_with_current(&state.tables, &mut Arc::make_mut(&mut r).record);
                 let is_next = if id < state.events_floor {
                     state.events.push_archived(id, r)
                 } else {
@@ -376,36 +375,6 @@ impl StateBuilder {
             Item::Trailer { records, content } => self.trailer = Some((records, content)),
         }
         Ok(())
-    }
-}
-
-/// Replaces the record of an event by the current one if they are equal, or shares its largest fields.
-fn share_record(state: &State, record: &mut AnyRecord) {
-    match record {
-        AnyRecord::Session(old) => {
-            if let Some(current) = state.session(&old.name) {
-                let old = Arc::make_mut(old);
-                old.name = current.name.clone();
-                if old.tags == current.tags {
-                    old.tags = current.tags.clone();
-                }
-                if old.options == current.options {
-                    old.options = current.options.clone();
-                }
-            }
-        }
-        AnyRecord::Command(old) => match state.command(&old.id) {
-            Some(current) if current == old => *old = current.clone(),
-            Some(current) => {
-                let old = Arc::make_mut(old);
-                old.id = current.id.clone();
-                if old.session == current.session {
-                    old.session.clone_from(&current.session);
-                }
-            }
-            None => {}
-        },
-        _ => {}
     }
 }
 

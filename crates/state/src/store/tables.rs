@@ -1,24 +1,26 @@
 //! The list of all tables and of all kinds of events.
 //!
-//! Snapshots, digests, events, results and time corrections follow from these lists. Their positions are stored, so lines
-//! are only appended.
+//! Snapshots, change sets, events, results and time corrections follow from these lists. Their positions are stored, so lines
+//! are only appended. A new line begins with `#[serde(serialize_with = ...)]`, which names its [level](regent_types::level).
 
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use regent_types::Code;
+use regent_types::{Code, Revision};
 use serde::{Deserialize, Serialize};
 
+use super::changes::NewUsage;
 use super::index::Indexes;
+use super::index::load::Load;
 use super::record::Record;
 use crate::record;
 use crate::time::{Correct, Correction};
 
 /// Declares the tables. Each line is `Kind(Type) in table [, getter]: "noun", error code [, index update];`.
 macro_rules! tables {
-    ($($kind:ident($type:ty) in $table:ident $(, $get:ident)?: $noun:literal, $code:ident $(, $index:path)?;)*) => {
+    ($($(#[$since:meta])* $kind:ident($type:ty) in $table:ident $(, $get:ident)?: $noun:literal, $code:ident $(, $index:path)?;)*) => {
         /// All tables. Cheap to clone.
-        #[derive(Debug, Clone, Default)]
+        #[derive(Debug, Clone, Default, PartialEq, Eq)]
         pub struct Tables {
             $($table: OrdMap<<$type as Record>::Key, Arc<$type>>,)*
         }
@@ -27,7 +29,13 @@ macro_rules! tables {
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
         #[allow(missing_docs, reason = "the names say everything")]
         pub enum AnyRecord {
-            $($kind(Arc<$type>),)*
+            $($(#[$since])* $kind(Arc<$type>),)*
+        }
+
+        /// The key of a record of any table.
+        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+        pub(crate) enum AnyKey {
+            $($(#[$since])* $kind(<$type as Record>::Key),)*
         }
 
         /// Identifies a table.
@@ -70,6 +78,20 @@ macro_rules! tables {
                     $(AnyRecord::$kind(record) => drop(self.insert(&record, indexes)),)*
                 }
             }
+
+            /// Like [`Tables::remove`], for a record of any table.
+            pub(super) fn remove_any(&mut self, key: &AnyKey, indexes: &mut Indexes) {
+                match key {
+                    $(AnyKey::$kind(key) => drop(self.remove::<$type>(key, indexes)),)*
+                }
+            }
+
+            /// Returns a record of any table.
+            pub(crate) fn get_any(&self, key: &AnyKey) -> Option<AnyRecord> {
+                match key {
+                    $(AnyKey::$kind(key) => self.$table.get(key).cloned().map(AnyRecord::$kind),)*
+                }
+            }
         }
 
         impl AnyRecord {
@@ -77,6 +99,12 @@ macro_rules! tables {
             pub fn subject(&self) -> String {
                 match self {
                     $(Self::$kind(record) => record.subject(),)*
+                }
+            }
+
+            pub(crate) fn key(&self) -> AnyKey {
+                match self {
+                    $(Self::$kind(record) => AnyKey::$kind(record.key()),)*
                 }
             }
         }
@@ -127,6 +155,10 @@ macro_rules! tables {
             impl Writable for $type {
                 fn table_mut(tables: &mut Tables) -> &mut OrdMap<Self::Key, Arc<Self>> {
                     &mut tables.$table
+                }
+
+                fn any_key(key: Self::Key) -> AnyKey {
+                    AnyKey::$kind(key)
                 }
 
                 $(
@@ -288,6 +320,19 @@ event_kinds! {
     TokenUpdated = "token.updated",
 }
 
+impl AnyRecord {
+    /// Returns the record without the parts that events omit: icons are large, and manifests also contain secrets.
+    pub(crate) fn for_event(mut self) -> Self {
+        if let Self::Session(session) = &mut self {
+            *session = Arc::new(session.without_manifest());
+        }
+        if let Self::Template(template) = &mut self {
+            Arc::make_mut(template).settings.icon = None;
+        }
+        self
+    }
+}
+
 /// A record with a table in the list.
 pub trait Stored: Record {
     /// Identifies the table.
@@ -307,23 +352,45 @@ pub trait Stored: Record {
 pub(crate) trait Writable: Stored {
     fn table_mut(tables: &mut Tables) -> &mut OrdMap<Self::Key, Arc<Self>>;
 
+    fn any_key(key: Self::Key) -> AnyKey;
+
     /// Updates the indexes for a record that was created, changed or deleted.
     fn index(_: &mut Indexes, _old: Option<&Self>, _new: Option<&Self>) {}
 }
 
 impl Tables {
     /// Creates or replaces a record and updates the indexes. Returns the previous record.
-    pub(super) fn insert<R: Writable>(&mut self, record: &Arc<R>, indexes: &mut Indexes) -> Option<Arc<R>> {
+    pub(crate) fn insert<R: Writable>(&mut self, record: &Arc<R>, indexes: &mut Indexes) -> Option<Arc<R>> {
         let old = R::table_mut(self).insert(record.key(), record.clone());
         R::index(indexes, old.as_deref(), Some(record));
         old
     }
 
     /// Deletes a record and updates the indexes.
-    pub(super) fn remove<R: Writable>(&mut self, key: &R::Key, indexes: &mut Indexes) -> Option<Arc<R>> {
+    pub(crate) fn remove<R: Writable>(&mut self, key: &R::Key, indexes: &mut Indexes) -> Option<Arc<R>> {
         let old = R::table_mut(self).remove(key)?;
         R::index(indexes, Some(&old), None);
         Some(old)
+    }
+
+    /// Sets the usage of an agent or user. Changes the record in place, because each change of a session can cause this.
+    pub(super) fn set_usage(&mut self, usage: &NewUsage, revision: Revision, indexes: &mut Indexes) {
+        match usage {
+            NewUsage::Agent(id, usage) => {
+                if let Some(agent) = self.agents.get_mut(id).map(Arc::make_mut) {
+                    let before = Load::of(agent);
+                    agent.allocated = *usage;
+                    agent.changed = revision;
+                    indexes.change_load(before, Load::of(agent));
+                }
+            }
+            NewUsage::User(name, usage) => {
+                if let Some(user) = self.users.get_mut(name).map(Arc::make_mut) {
+                    user.used = *usage;
+                    user.changed = revision;
+                }
+            }
+        }
     }
 
     /// Returns the tables without records.

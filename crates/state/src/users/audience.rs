@@ -9,7 +9,7 @@ use crate::limits::{MAX_AUDIENCE, MAX_GROUP_NAME};
 use crate::outcome::Rejection;
 use crate::record::{Audience, User};
 use crate::state::State;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 impl Audience {
     /// Returns it with the ids of the users that exist now. The entry of a deleted user keeps its id from the `old` list, so that

@@ -17,7 +17,6 @@ pub(crate) fn plan(state: &State, at: u64) -> RestorePlan {
         peer: "10.0.0.7:7000".to_owned(),
         http: "http://10.0.0.7:8000".to_owned(),
         index: state.revision().0 - state.revision_base() + 1,
-        term: 9,
         at,
         above: Revision(0),
         keep_tokens: false,

@@ -9,7 +9,7 @@ use regent_types::Time;
 
 use super::record::{Saves, Snapshot};
 use crate::store::tables::{AnyRecord, EventKind};
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 pub(super) fn emit(txn: &mut Txn<'_>, old: &Saves, new: &Saves) {
     let mut actions = actions(old, new);

@@ -12,7 +12,7 @@ use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::record::{Folder, OldCopy, Repository, Saves, Target};
 use crate::state::State;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Task of an agent for a home. An old copy is removed before its agent gets the home again.
 #[derive(Clone, Copy)]

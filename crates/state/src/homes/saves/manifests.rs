@@ -27,7 +27,7 @@ use crate::faults::{self, HomeFault};
 use crate::record::{Folder, Home, HomeState, Repository, Restored, Save, Saves, StateVersion};
 use crate::state::State;
 use crate::store::codec::{self, CodecError};
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 pub(crate) mod adoption;
 

@@ -19,7 +19,7 @@ use crate::homes::put;
 use crate::limits::MAX_OLD_COPIES;
 use crate::record::{Files, Home, Session};
 use crate::state::State;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 pub(crate) mod record;
 

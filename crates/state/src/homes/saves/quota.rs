@@ -12,7 +12,7 @@ use super::{change, stores};
 use crate::limits::{MIN_REPOSITORY_BYTES, STORE_QUOTA_FACTOR};
 use crate::record::{Repository, Saves};
 use crate::state::State;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 impl State {
     /// Returns true if a repository takes no more files, because its payer has stored too much.

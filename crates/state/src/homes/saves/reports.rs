@@ -15,7 +15,7 @@ use crate::limits::cut;
 use crate::outcome::Rejection;
 use crate::policy::Permission;
 use crate::state::State;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Arguments of [`Operation::ReportJob`](crate::Operation::ReportJob), as in [`regent_types::save::JobReport`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,7 +18,7 @@ use crate::policy::{Permission, confinement, has_limits};
 use crate::record::User;
 use crate::state::State;
 use crate::store::tables::{AnyRecord, EventKind, RecordKind};
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Request of a user about the saves of a home.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

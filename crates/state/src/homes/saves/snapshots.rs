@@ -14,7 +14,7 @@ use crate::homes::{expiring, put};
 use crate::limits::{MAX_RESCUED_SNAPSHOTS, RESCUE_RETENTION_MS, UNDO_SNAPSHOTS};
 use crate::outcome::Rejection;
 use crate::store::tables::RecordKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Reason for a snapshot that no user has requested. Decides its kind and the beginning of its name.
 #[derive(Clone, Copy)]

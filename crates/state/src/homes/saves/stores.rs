@@ -23,7 +23,7 @@ use crate::policy::Permission;
 use crate::record::{Cluster, Member, RecoveryKey};
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 pub(crate) mod awaited;
 pub(crate) mod mirrors;

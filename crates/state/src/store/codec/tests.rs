@@ -6,6 +6,7 @@ use serde::Deserialize;
 
 use super::*;
 use crate::level::LATEST_LEVEL;
+use crate::store::changes::ChangeSet;
 use crate::store::snapshot::Item;
 use crate::{Manifest, Request};
 
@@ -21,6 +22,7 @@ fn each_level_keeps_its_bytes() {
     for level in FIRST_LEVEL..=LATEST_LEVEL {
         let mut examples = Examples::default();
         add::<Item>(&mut examples, level, "item of a snapshot");
+        add::<ChangeSet>(&mut examples, level, "change set");
         add::<Manifest>(&mut examples, level, "manifest");
         add::<Request>(&mut examples, level, "request");
         examples.assert_golden(format!(

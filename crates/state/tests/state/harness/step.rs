@@ -785,7 +785,6 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                         .split_terminator(',')
                         .map(str::to_owned)
                         .collect(),
-                    ..Capabilities::default()
                 },
             };
             (Operation::RegisterAgent(op), false)
@@ -1567,7 +1566,6 @@ fn outcome(step: &Step<'_>) -> OutcomeDetails {
         waits_for: step.raw("waits-for").map(|_| step.text("waits-for", "")),
         is_home_missing: step.flag("home-missing"),
         is_waiting: step.flag("waiting"),
-        ..OutcomeDetails::default()
     }
 }
 

@@ -126,6 +126,11 @@ impl World {
             before.digest(),
             "the digest covers every operation"
         );
+        let mut events = self.state.events().from(EventId(meta.revision, 0));
+        assert!(
+            applied.is_ok() || events.next().is_none(),
+            "{request:?} was rejected, but has events"
+        );
         if applied.is_err() && before.content_digest() != self.state.content_digest() {
             // A rejection may only record its idempotency key. Without the key, it must change nothing.
             let without_key = Request {

@@ -19,7 +19,7 @@ use crate::homes::{release_name, remove};
 use crate::record::{Folder, Home, HomeState, Mirror, OldCopy, Repository, Saves, Snapshot, StateVersion};
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Effect of a manifest.
 pub(crate) enum Adopted {

@@ -12,7 +12,7 @@ use crate::policy::Permission;
 use crate::record::{Home, RecoveryKey, Restored};
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 /// Explains the wait to the owner of a home.
 pub const WAITS_FOR_STORES: &str = "the cluster was restored, and waits for stores that may have newer saves; \

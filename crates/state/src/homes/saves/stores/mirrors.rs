@@ -23,8 +23,8 @@ use crate::limits::{MIRROR_CHECK_INTERVAL_MS, MIRRORS};
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::state::State;
-use crate::store::txn::Txn;
 use crate::time::Timestamp;
+use crate::txn::Txn;
 
 /// Files that a new save has added to its repository.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

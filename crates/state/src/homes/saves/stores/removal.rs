@@ -12,7 +12,7 @@ use crate::members;
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::state::State;
-use crate::store::txn::Txn;
+use crate::txn::Txn;
 
 impl State {
     /// Returns the number of repositories that other stores are taking over from a leaving node. `now` is cluster time.

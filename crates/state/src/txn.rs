@@ -1,43 +1,52 @@
-//! Write access to the state while an operation is applied.
+//! Write access to a draft while an operation is evaluated.
 //!
 //! Each method changes one record together with everything that depends on it: indexes, usage of agent and user, event,
-//! digest. So a handler cannot forget any of them.
+//! change set. So a handler cannot forget any of them.
 //!
-//! Handlers must check everything before the first change, because there is no rollback.
+//! Handlers must check everything before the first change, because a rejection does not undo it.
+
+mod correction;
+mod journal;
 
 use std::sync::Arc;
 
 use regent_types::{HomeId, Revision};
 
-use super::digest::Change;
-use super::events::{MAX_EVENT_BYTES, MAX_EVENTS};
-use super::idempotency::RecordedResult;
-use super::tables::{AnyRecord, EventKind, Writable};
+pub(crate) use self::journal::Journal;
 use crate::actor::Actor;
-use crate::agents::load::Load;
-use crate::event::{Event, EventId};
-use crate::meta::Meta;
+use crate::faults;
+use crate::meta::Leadership;
 use crate::outcome::Rejection;
 use crate::policy::{self, Permission};
-use crate::record::{Agent, Charge, SessionOptions, Tags, Timestamp, Usage, User};
+use crate::record::{Charge, Timestamp, Usage};
 use crate::state::State;
+use crate::store::changes::NewUsage;
+use crate::store::idempotency::RecordedResult;
+use crate::store::tables::{AnyKey, AnyRecord, EventKind, Writable};
 
-/// An operation that is being applied.
+/// An operation that is being evaluated.
 pub(crate) struct Txn<'a> {
-    pub(crate) meta: &'a Meta,
+    /// Leadership that evaluates the operation.
+    pub(crate) leadership: Leadership,
     pub(crate) actor: Actor,
-    pub(super) state: &'a mut State,
-    events: u32,
+    state: &'a mut State,
+    journal: &'a mut Journal,
     seqs: u32,
 }
 
 impl<'a> Txn<'a> {
-    pub(crate) fn new(state: &'a mut State, meta: &'a Meta, actor: Actor) -> Self {
+    /// Begins a transaction. `state` already has its revision and time.
+    pub(crate) fn new(
+        state: &'a mut State,
+        journal: &'a mut Journal,
+        leadership: Leadership,
+        actor: Actor,
+    ) -> Self {
         Self {
-            meta,
+            leadership,
             actor,
             state,
-            events: 0,
+            journal,
             seqs: 0,
         }
     }
@@ -49,7 +58,7 @@ impl<'a> Txn<'a> {
 
     /// Returns the revision of this operation.
     pub(crate) fn revision(&self) -> Revision {
-        self.meta.revision
+        self.state.revision
     }
 
     /// Returns the state, including the changes so far.
@@ -59,26 +68,15 @@ impl<'a> Txn<'a> {
 
     /// Returns the next queue position for a command.
     pub(crate) fn next_seq(&mut self) -> (Revision, u32) {
-        let seq = (self.meta.revision, self.seqs);
+        let seq = (self.state.revision, self.seqs);
         self.seqs += 1;
         seq
     }
 
     /// Returns the id for a new home. Revisions jump at a restore, so it is also above the ids of a former cluster.
     pub(crate) fn next_home_id(&mut self) -> HomeId {
-        self.state.last_home = HomeId(self.meta.revision.0.max(self.state.last_home.0 + 1));
+        self.state.last_home = HomeId(self.state.revision.0.max(self.state.last_home.0 + 1));
         self.state.last_home
-    }
-
-    /// Returns tags that share memory with those of other sessions if they are equal.
-    pub(crate) fn share_tags(&mut self, tags: &Tags) -> Tags {
-        self.state.recent.tags.share(tags, || tags.clone())
-    }
-
-    /// Returns options that share memory with those of other sessions if they are equal.
-    pub(crate) fn share_options(&mut self, options: &SessionOptions) -> Arc<SessionOptions> {
-        let recent = &mut self.state.recent.options;
-        recent.share(options, || Arc::new(options.clone()))
     }
 
     /// Rejects the operation unless its caller has the permission. The cluster itself has all.
@@ -121,11 +119,11 @@ impl<'a> Txn<'a> {
 
     pub(crate) fn put_without_event<R: Writable>(&mut self, mut record: R) -> Arc<R> {
         let old = R::table(self.state).get(&record.key());
-        record.stamp(old.map(Arc::as_ref), self.meta.revision, self.timestamp());
+        record.stamp(old.map(Arc::as_ref), self.state.revision, self.now());
         let record = Arc::new(record);
         let old = self.state.tables.insert(&record, &mut self.state.index);
         self.move_charge(old.as_deref().and_then(R::charge), record.charge());
-        self.state.contribution.add(&Change::Put(R::KIND), &record);
+        self.journal.write(R::any_key(record.key()), old.map(R::into_any));
         record
     }
 
@@ -139,15 +137,15 @@ impl<'a> Txn<'a> {
     pub(crate) fn remove_without_event<R: Writable>(&mut self, key: &R::Key) -> Option<Arc<R>> {
         let old = self.state.tables.remove::<R>(key, &mut self.state.index)?;
         self.move_charge(old.charge(), None);
-        self.state.contribution.add(&Change::Removed(R::KIND), key);
+        self.journal
+            .write(R::any_key(key.clone()), Some(old.clone().into_any()));
         Some(old)
     }
 
     /// Records the result of a request under its idempotency key. Beyond the limits, the oldest keys are deleted, first
     /// those of the same user or agent.
     pub(crate) fn record(&mut self, recorded: RecordedResult) {
-        let contribution = &mut self.state.contribution;
-        contribution.add(&Change::KeyRecorded, &(recorded.key, recorded.body));
+        self.journal.write_result(recorded.key);
         let limited = if self.has_limits() {
             recorded.by.clone()
         } else {
@@ -162,45 +160,13 @@ impl<'a> Txn<'a> {
     /// Deletes an idempotency key.
     pub(crate) fn delete_recorded(&mut self, key: [u8; 16]) {
         self.state.recorded.remove(key);
-        self.state.contribution.add(&Change::KeyRemoved, &key);
+        self.journal.write_result(key);
     }
 
-    /// Deletes the oldest event.
-    pub(crate) fn drop_event(&mut self) {
-        if let Some((id, _)) = self.state.events.pop_first() {
-            self.state.events_floor = self.state.events_floor.max(id.next());
-            self.state.contribution.add(&Change::EventDropped, &id);
-        }
-    }
-
-    /// Appends an event. The digest need not cover it, because it covers the record.
-    pub(crate) fn emit(&mut self, kind: EventKind, mut record: AnyRecord, reason: &str) {
-        if let AnyRecord::Session(session) = &mut record {
-            // The manifest is large and contains secrets.
-            Arc::make_mut(session).manifest.text = arcstr::ArcStr::new();
-        }
-        if let AnyRecord::Template(template) = &mut record {
-            Arc::make_mut(template).settings.icon = None;
-        }
-        let id = EventId(self.meta.revision, self.events);
-        self.events += 1;
-        let event = Event {
-            kind,
-            at: self.now(),
-            record,
-            actor: self.actor.to_string(),
-            token: self.actor.client().map(|client| client.token.clone()),
-            reason: (!reason.is_empty()).then(|| reason.to_owned()),
-        };
-        let is_next = self.state.events.push(id, Arc::new(event));
-        assert!(
-            is_next,
-            "revisions grow, and so do the numbers of one revision's events"
-        );
-        while let Some(id) = self.state.events.archive_beyond(MAX_EVENTS, MAX_EVENT_BYTES) {
-            self.state.events_floor = id.next();
-            self.state.contribution.add(&Change::EventDropped, &id);
-        }
+    /// Appends an event.
+    pub(crate) fn emit(&mut self, kind: EventKind, record: AnyRecord, reason: &str) {
+        faults::panic_at(kind, &record);
+        self.journal.emit(&self.actor, kind, record, reason);
     }
 
     /// Moves the usage of a record from its previous agent and user to the current ones.
@@ -217,31 +183,19 @@ impl<'a> Txn<'a> {
     }
 
     fn change_usage(&mut self, charge: &Charge<'_>, change: fn(Usage, Usage) -> Usage) {
-        let state = &mut *self.state;
-        let agents = Agent::table_mut(&mut state.tables);
-        if let Some(agent) = charge.agent.and_then(|id| agents.get_mut(id)) {
-            let agent = Arc::make_mut(agent);
-            let before = Load::of(agent);
-            agent.allocated = change(agent.allocated, charge.usage);
-            agent.changed = self.meta.revision;
-            state.index.change_load(before, Load::of(agent));
-            state
-                .contribution
-                .add(&Change::Usage, &(&agent.id, agent.allocated));
+        if let Some(agent) = charge.agent.and_then(|id| self.state.agent(id)) {
+            self.journal.charge(AnyKey::Agent(agent.id.clone()));
+            let usage = NewUsage::Agent(agent.id.clone(), change(agent.allocated, charge.usage));
+            self.state.set_usage(&usage);
         }
-        let user = User::table_mut(&mut state.tables).get_mut(charge.user);
-        if let Some(user) = user.filter(|user| user.id == charge.user_id) {
-            let user = Arc::make_mut(user);
-            user.used = change(user.used, charge.usage);
-            user.changed = self.meta.revision;
-            state.contribution.add(&Change::Usage, &(&user.name, user.used));
+        if let Some(user) = self
+            .state
+            .user(charge.user)
+            .filter(|user| user.id == charge.user_id)
+        {
+            self.journal.charge(AnyKey::User(user.name.clone()));
+            let usage = NewUsage::User(user.name.clone(), change(user.used, charge.usage));
+            self.state.set_usage(&usage);
         }
-    }
-
-    fn timestamp(&self) -> Timestamp {
-        #[cfg(any(test, feature = "testing"))]
-        return self.now().plus(self.state.skew);
-        #[cfg(not(any(test, feature = "testing")))]
-        self.now()
     }
 }

@@ -1,14 +1,13 @@
 //! Order in which agents are tried for a new session.
 //!
 //! The least loaded agent comes first: the one whose most used resource has the lowest utilization, then the one with
-//! fewer sessions, then the first by id. Utilizations are compared by cross-multiplication, because all nodes must get
-//! exactly the same result.
+//! fewer sessions, then the first by id. Utilizations are compared by cross-multiplication, which is exact.
 
 use std::cmp::Ordering;
 
 use regent_types::AgentId;
 
-use super::record::{Agent, Capacity, Scheduling};
+use crate::record::{Agent, Capacity, Scheduling};
 
 /// Position of an agent in the order in which agents are tried for a session.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

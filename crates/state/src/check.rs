@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use regent_types::{AgentId, UserId};
 
-use super::idempotency::RecordedResults;
-use super::index::Indexes;
-use super::tables::Tables;
 use crate::record::{Command, CommandState, RenewedBy, Session, Usage};
 use crate::state::{MAX_DELIVERABLE, State};
+use crate::store::idempotency::RecordedResults;
+use crate::store::index::Indexes;
+use crate::store::tables::Tables;
 
 impl State {
     /// Checks that indexes and usage match the records, and that the records are consistent. Expensive: it visits every
@@ -25,6 +25,23 @@ impl State {
         self.check_queues()?;
         self.check_saves()?;
         self.check_commands()
+    }
+
+    /// Returns true if both states are equal except for their events. Skips the parts that they share in memory.
+    pub fn is_replica_of(&self, other: &Self) -> bool {
+        let header = |state: &Self| {
+            (
+                state.revision,
+                state.now,
+                state.time_offset,
+                state.digest,
+                state.last_home,
+            )
+        };
+        header(self) == header(other)
+            && self.tables == other.tables
+            && self.recorded == other.recorded
+            && self.index == other.index
     }
 
     fn check_indexes(&self) -> Result<(), String> {

@@ -1,15 +1,16 @@
 //! Lets equal values share memory.
 //!
-//! Sessions of one user usually have the same tags and options. These caches return an earlier copy of such a value.
-//! They are not part of the state: no result depends on whether two records share a value.
+//! Each decoded record has its own copy of everything. But a record mostly equals its previous version, and sessions of one user
+//! usually have the same tags and options. No result depends on whether two records share a value.
 
 use std::borrow::Borrow;
 use std::hash::{BuildHasher as _, Hash};
 use std::sync::Arc;
 
 use foldhash::quality::FixedState;
-use regent_types::{AgentId, TemplateName, UserName};
+use regent_types::{AgentId, SessionName, TemplateName, UserName};
 
+use super::tables::{AnyRecord, Tables};
 use crate::record::{Files, Session, SessionHome, SessionOptions, Tags};
 
 /// Number of values in each cache. A new value replaces another one with the same hash, so a cache of this size holds
@@ -47,17 +48,33 @@ impl<V: Clone> Recent<V> {
 /// Recent values of the fields that sessions often have in common.
 #[derive(Debug, Default)]
 pub(crate) struct RecentValues {
-    pub(crate) tags: Recent<Tags>,
-    pub(crate) options: Recent<Arc<SessionOptions>>,
+    tags: Recent<Tags>,
+    options: Recent<Arc<SessionOptions>>,
+    sessions: Recent<SessionName>,
     users: Recent<UserName>,
     templates: Recent<TemplateName>,
     agents: Recent<AgentId>,
 }
 
 impl RecentValues {
-    /// Replaces the fields of a decoded session by equal values of earlier ones.
-    pub(crate) fn share_fields(&mut self, session: &mut Session) {
+    /// Replaces the fields of a decoded record by equal values of earlier ones.
+    pub(crate) fn share(&mut self, record: &mut AnyRecord) {
+        match record {
+            AnyRecord::Session(session) => self.share_fields(Arc::make_mut(session)),
+            AnyRecord::Command(command) => {
+                let command = Arc::make_mut(command);
+                self.share_agent(&mut command.agent);
+                if let Some(name) = &mut command.session {
+                    *name = self.sessions.share(&*name, || name.clone());
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn share_fields(&mut self, session: &mut Session) {
         let Session {
+            name,
             tags,
             options,
             user,
@@ -66,6 +83,7 @@ impl RecentValues {
             home,
             ..
         } = session;
+        *name = self.sessions.share(&*name, || name.clone());
         *tags = self.tags.share(&*tags, || tags.clone());
         *options = self.options.share(&**options, || options.clone());
         *user = self.users.share(&*user, || user.clone());
@@ -78,16 +96,60 @@ impl RecentValues {
         }
     }
 
-    /// Replaces a decoded agent id by an equal one.
-    pub(crate) fn share_agent(&mut self, agent: &mut AgentId) {
+    fn share_agent(&mut self, agent: &mut AgentId) {
         *agent = self.agents.share(&*agent, || agent.clone());
     }
 }
 
 impl Clone for RecentValues {
-    /// Clones of a state start with empty caches. Only the state to which operations are applied needs them.
+    /// Clones of a state start with empty caches. Only the state that installs change sets needs them.
     fn clone(&self) -> Self {
         Self::default()
+    }
+}
+
+/// Replaces the fields of a decoded record by equal ones of its current version.
+pub(crate) fn share_with_current(tables: &Tables, record: &mut AnyRecord) {
+    match record {
+        AnyRecord::Session(session) => share_session(tables, session),
+        AnyRecord::Command(command) => {
+            let current = tables.command(&command.id);
+            if let Some(current) = current.filter(|current| *current == command) {
+                *command = current.clone();
+                return;
+            }
+            let command = Arc::make_mut(command);
+            if let Some(current) = current {
+                command.id = current.id.clone();
+            }
+            if let Some(name) = &mut command.session
+                && let Some(session) = tables.session(name)
+            {
+                *name = session.name.clone();
+            }
+        }
+        _ => {}
+    }
+}
+
+/// Like [`share_with_current`], for a session.
+pub(crate) fn share_session(tables: &Tables, session: &mut Arc<Session>) {
+    let Some(current) = tables.session(&session.name) else {
+        return;
+    };
+    let session = Arc::make_mut(session);
+    session.name = current.name.clone();
+    share_if_equal(&mut session.manifest.text, &current.manifest.text);
+    share_if_equal(&mut session.tags, &current.tags);
+    share_if_equal(&mut session.options, &current.options);
+    share_if_equal(&mut session.history, &current.history);
+    share_if_equal(&mut session.url, &current.url);
+    share_if_equal(&mut session.metadata, &current.metadata);
+}
+
+fn share_if_equal<T: Clone + PartialEq>(value: &mut T, other: &T) {
+    if value == other {
+        *value = other.clone();
     }
 }
 

@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::digest::Change;
-use super::idempotency::RecordedResult;
-use super::index::{Indexes, Timer};
-use super::tables::{AnyRecord, RecordKind, Tables};
-use super::txn::Txn;
+use super::Txn;
 use crate::record::SessionTimer;
+use crate::store::idempotency::RecordedResult;
+use crate::store::index::{Indexes, Timer};
+use crate::store::tables::{AnyRecord, RecordKind, Tables};
 use crate::time::{Correct as _, Correction};
 
 impl Txn<'_> {
-    /// Sets the difference between cluster time and log time, and adjusts the times of all records.
+    /// Sets the difference between cluster time and log time, and adjusts the times of all records. Each node adjusts its
+    /// events itself.
     pub(crate) fn correct_time(&mut self, offset_ms: i64) {
         let by_ms = offset_ms.saturating_sub(self.state.time_offset);
         self.state.now = self.state.now.saturating_add_signed(by_ms);
@@ -36,19 +36,16 @@ impl Txn<'_> {
                 new.correct(correction);
                 if new != old {
                     state.tables.insert_any(new, &mut state.index);
+                    self.journal.write(old.key(), Some(old));
                 }
             }
         }
         for old in state.recorded.by_key.clone().values().filter(|old| old.at > now) {
             let mut new = RecordedResult::clone(old);
             new.at.correct(correction);
+            self.journal.write_result(new.key);
             state.recorded.insert(&Arc::new(new));
         }
-        state.events.change(|event| {
-            event.at.correct(correction);
-            event.record.correct(correction);
-        });
-        state.contribution.add(&Change::TimeCorrected, &offset_ms);
     }
 }
 

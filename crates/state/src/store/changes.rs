@@ -1,0 +1,91 @@
+//! The format of a change set: the records that one operation has changed, and its events.
+//!
+//! A set has only the last version of each record. Large parts that each node already has are references: to the state before the
+//! set, or to one of its own puts.
+
+use std::sync::Arc;
+
+use regent_types::{AgentId, CommandId, HomeId, Revision, TokenId, UserName};
+use serde::{Deserialize, Serialize};
+
+use super::idempotency::RecordedResult;
+use super::tables::{AnyKey, AnyRecord, EventKind};
+use crate::outcome::Applied;
+use crate::record::{Session, Usage};
+
+/// Position in [`ChangeSet::puts`].
+pub(crate) type PutIndex = usize;
+
+/// The difference between two states.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct ChangeSet {
+    /// Digest of the state on which the operation was evaluated.
+    pub(crate) parent: u64,
+    pub(crate) revision: Revision,
+    /// Cluster time in milliseconds.
+    pub(crate) now: u64,
+    pub(crate) time_offset: i64,
+    pub(crate) last_home: HomeId,
+    pub(crate) removals: Vec<AnyKey>,
+    pub(crate) puts: Vec<Put>,
+    /// New usage of the agents and users that have no other change.
+    pub(crate) usages: Vec<NewUsage>,
+    /// Idempotency keys to remove.
+    pub(crate) removed_results: Vec<[u8; 16]>,
+    pub(crate) results: Vec<RecordedResult<NewResult>>,
+    /// See [`Event::actor`](crate::Event::actor). Empty without events.
+    pub(crate) actor: String,
+    pub(crate) token: Option<TokenId>,
+    pub(crate) events: Vec<NewEvent>,
+}
+
+/// A record that is created or replaced.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Put {
+    Whole(AnyRecord),
+    /// A session without the text of its manifest.
+    Session(Arc<Session>, ManifestSource),
+}
+
+/// Record that has the manifest of a session, in the state before the set.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum ManifestSource {
+    /// The session of the same name.
+    Session,
+    Template,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum NewUsage {
+    Agent(AgentId, Usage),
+    User(UserName, Usage),
+}
+
+/// Result for an idempotency key. All variants but the first stand for the [`Outcome`](crate::Outcome) of the same name.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum NewResult {
+    Whole(Applied),
+    Record(PutIndex),
+    Created(PutIndex),
+    SessionAction(PutIndex, Option<CommandId>),
+}
+
+/// An event. Its id follows from the revision and its position.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct NewEvent {
+    pub(crate) kind: EventKind,
+    pub(crate) record: EventRecord,
+    pub(crate) reason: Option<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum EventRecord {
+    Put(PutIndex),
+    /// A record that was removed, only read, or changed again afterwards.
+    Whole(AnyRecord),
+}
+
+/// Returns the digest of a state whose last change set has these bytes. They contain the previous digest.
+pub(crate) fn digest_after(changes: &[u8]) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(changes)
+}
