@@ -6,8 +6,7 @@ use regent_state::operation::{
 use regent_state::record::{Capabilities, Capacity, Choices, Labels, Subject, Tags, WaiterLocation};
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Request, State};
 use regent_types::{
-    AgentId, ClusterId, CommandId, Epoch, NodeId, ReplicaName, Revision, SessionName, TemplateName, TokenId,
-    UserName,
+    AgentId, ClusterId, CommandId, Epoch, NodeId, ReplicaName, SessionName, TemplateName, TokenId, UserName,
 };
 
 const NODE: Caller = Caller::Node(NodeId(1));
@@ -157,14 +156,12 @@ fn connect_agent(state: &mut State, admin: &Caller) -> (AgentId, Epoch) {
 
 /// Applies the next operation. Panics if it is rejected.
 fn apply(state: &mut State, caller: Caller, operation: Operation) -> Outcome {
-    let revision = state.revision().0 + 1;
     let meta = Meta {
-        revision: Revision(revision),
         leadership: Leadership {
             term: 1,
             node: NodeId(1),
         },
-        at: revision,
+        at: state.revision().0 + 1,
     };
     let request = Request {
         caller,

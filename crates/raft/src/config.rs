@@ -82,7 +82,7 @@ impl fmt::Debug for Proposal {
 /// Result of applying one entry, encoded for the node that received the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reply {
-    /// Revision of the entry: the state's base plus the log index.
+    /// Revision of the change set.
     pub(crate) revision: u64,
     /// The result, encoded by `regent_state::encode_applied`; empty for entries that are not proposals.
     pub(crate) applied: Bytes,

@@ -53,7 +53,7 @@ const MAX_CHECKPOINTS: usize = 256;
 pub struct View {
     /// The replicated state.
     pub state: State,
-    /// Revision of the last applied entry; zero before the first.
+    /// Revision of the state. Entries without a change set have none.
     pub revision: Revision,
     /// Index of the last applied entry; zero before the first.
     pub applied_index: u64,
@@ -124,7 +124,6 @@ pub(crate) struct StateMachine {
     state: State,
     applied: Option<LogId>,
     membership: Arc<StoredMembership>,
-    revision: Revision,
     published: PublishedState,
     /// Last entry that was committed before the start. Earlier states are not published: no reader needs them, and
     /// applying is faster if no reader shares the tables.
@@ -155,11 +154,10 @@ impl StateMachine {
             || (State::new(), SnapshotMeta::default()),
             |restored| (restored.state, restored.meta),
         );
-        let revision = revision_at(&state, meta.last_log_id);
         let membership = Arc::new(meta.last_membership);
         let view = View {
             state: state.clone(),
-            revision,
+            revision: state.revision(),
             applied_index: index_of(meta.last_log_id),
             last: meta.last_log_id,
             membership: membership.clone(),
@@ -169,7 +167,6 @@ impl StateMachine {
             state,
             applied: meta.last_log_id,
             membership,
-            revision,
             published: published.clone(),
             publish_from: log.committed(),
             snapshots,
@@ -181,7 +178,6 @@ impl StateMachine {
     /// Applies one entry. Only encodes the result if `encode_result` is true.
     fn apply_one(&mut self, entry: &Entry, encode_result: bool) -> Result<Reply, io::Error> {
         let LogId { leader_id, index } = entry.log_id;
-        let revision = Revision(self.state.revision_base() + index);
         let mut reply = Bytes::new();
         match &entry.payload {
             Payload::Blank => {}
@@ -203,7 +199,6 @@ impl StateMachine {
                     node: NodeId(leader_id.node_id),
                 };
                 let meta = Meta {
-                    revision,
                     leadership,
                     at: proposal.at,
                 };
@@ -217,7 +212,6 @@ impl StateMachine {
             }
         }
         self.applied = Some(entry.log_id);
-        self.revision = revision;
         if index.is_multiple_of(CHECKPOINT_INTERVAL) {
             let mut ring = self.published.0.checkpoints.lock();
             if ring.len() == MAX_CHECKPOINTS {
@@ -230,7 +224,7 @@ impl StateMachine {
             });
         }
         Ok(Reply {
-            revision: revision.0,
+            revision: self.state.revision().0,
             applied: reply,
         })
     }
@@ -248,7 +242,7 @@ impl StateMachine {
         }
         self.published.publish(View {
             state: self.state.clone(),
-            revision: self.revision,
+            revision: self.state.revision(),
             applied_index: index_of(self.applied),
             last: self.applied,
             membership: self.membership.clone(),
@@ -335,7 +329,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.state = restored.state;
         self.applied = restored.meta.last_log_id;
         self.membership = Arc::new(restored.meta.last_membership);
-        self.revision = revision_at(&self.state, self.applied);
         // The old checkpoints are digests of the state that was just replaced.
         self.published.0.checkpoints.lock().clear();
         self.published.0.bytes_since_snapshot.store(0, Relaxed);
@@ -387,10 +380,6 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
 
 fn index_of(last: Option<LogId>) -> u64 {
     last.map_or(0, |last| last.index)
-}
-
-fn revision_at(state: &State, last: Option<LogId>) -> Revision {
-    last.map_or(Revision(0), |last| Revision(state.revision_base() + last.index))
 }
 
 #[cfg(test)]

@@ -46,8 +46,8 @@ pub struct MemberStatus {
     pub http: String,
     /// Address of the member's peer transport.
     pub peer: String,
-    /// Index of the last entry that the member reported as applied.
-    pub applied_index: u64,
+    /// Revision that the member has last reported; zero without a report.
+    pub revision: Revision,
     /// State digest at the member's latest checkpoint, as `INDEX:DIGEST`; the digest is hexadecimal.
     pub digest: Option<String>,
     /// True if the reporting node is connected to the member, and has recent contact with it.
@@ -122,18 +122,18 @@ pub enum Alarm {
         offset_ms: i64,
     },
     /// Members have different states, and no majority agrees on one of them.
-    #[error("the nodes have different states at revision {revision}, and none has a majority")]
+    #[error("the nodes have different states at log index {index}, and none has a majority")]
     DigestSplit {
         /// Log index of the latest checkpoint that differs.
-        revision: u64,
+        index: u64,
     },
     /// A member's state differs from the majority's.
-    #[error("the state of node {node} differs from the majority's at revision {revision}")]
+    #[error("the state of node {node} differs from the majority's at log index {index}")]
     Diverged {
         /// The diverged member.
         node: NodeId,
         /// Log index of the latest checkpoint that differs.
-        revision: u64,
+        index: u64,
     },
     /// A sync of a member does not complete.
     #[error("the disk of node {node} hangs: a sync has been running for {} s", running.as_secs())]
@@ -200,7 +200,7 @@ pub(crate) struct Report {
     pub(crate) http: String,
     /// Current address of the peer port. A member with a wrong one in the log receives no entries, so it cannot correct that there.
     pub(crate) peer: String,
-    pub(crate) applied_index: u64,
+    pub(crate) revision: Revision,
     /// This node's estimate of log time, in milliseconds.
     pub(crate) log_now: u64,
     /// Wall clock in milliseconds since the Unix epoch.

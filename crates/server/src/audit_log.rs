@@ -248,14 +248,13 @@ fn line(id: EventId, event: &Event, state: &State) -> Value {
 mod tests {
     use regent_state::operation::{AuditedRequest, InitCluster};
     use regent_state::{Caller, EVENT_RETENTION_MS, Leadership, Meta, Operation, Request};
-    use regent_types::{NodeId, Revision};
+    use regent_types::NodeId;
 
     use super::*;
 
     fn apply(state: &mut State, operation: Operation) {
         let leadership = Leadership::default();
         let meta = Meta {
-            revision: Revision(state.revision().0 + 1),
             leadership,
             at: state.now() + 2 * EVENT_RETENTION_MS,
         };

@@ -29,7 +29,7 @@ pub(crate) async fn run(app: AppState) {
         loop {
             own::check(&app);
             let members = app.node().status().members;
-            let applied = members.iter().map(|member| member.applied_index).max();
+            let applied = members.iter().map(|member| member.revision.0).max();
             app.problems().record_applied(applied.unwrap_or_default());
             check(&app, &app.node().view().state);
             sleep(CHECK_INTERVAL).await;

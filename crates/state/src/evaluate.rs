@@ -63,7 +63,7 @@ impl Draft {
         &self.0
     }
 
-    /// Evaluates one operation, and returns the draft for the next one. `meta.revision` must be higher than the last one.
+    /// Evaluates one operation, and returns the draft for the next one.
     pub fn evaluate(mut self, meta: &Meta, request: &Request) -> Result<(Self, Evaluation), EvaluationError> {
         match regent_panics::catch(|| self.0.evaluate(meta, request)) {
             Ok(Ok(evaluation)) => Ok((self, evaluation)),
@@ -93,7 +93,7 @@ impl State {
     fn evaluate(&mut self, meta: &Meta, request: &Request) -> Result<Evaluation, CodecError> {
         // An operation that raises the level is still encoded at the old one.
         let level = self.feature_level();
-        self.revision = meta.revision;
+        self.revision = Revision(self.revision.0 + 1);
         self.now = self.now.max(self.cluster_time(meta.at));
         let mut journal = Journal::default();
         let applied = self.handle(meta, request, &mut journal);
@@ -231,9 +231,8 @@ mod tests {
         })
     }
 
-    fn meta(revision: u64, at: u64) -> Meta {
+    fn meta(at: u64) -> Meta {
         Meta {
-            revision: Revision(revision),
             leadership: Leadership::default(),
             at,
         }
@@ -247,8 +246,8 @@ mod tests {
         }
     }
 
-    fn apply(state: &mut State, revision: u64, at: u64, operation: Operation) -> Applied {
-        state.apply(&meta(revision, at), &request(operation))
+    fn apply(state: &mut State, at: u64, operation: Operation) -> Applied {
+        state.apply(&meta(at), &request(operation))
     }
 
     fn put(name: &str) -> Operation {
@@ -268,13 +267,12 @@ mod tests {
 
     /// Evaluates an operation on a draft.
     fn evaluate(draft: Draft, operation: Operation) -> Result<(Draft, Evaluation), EvaluationError> {
-        let revision = draft.state().revision().0 + 1;
-        draft.evaluate(&meta(revision, 5), &request(operation))
+        draft.evaluate(&meta(5), &request(operation))
     }
 
     fn initialized() -> State {
         let mut state = State::new();
-        apply(&mut state, 1, 5, init()).unwrap();
+        apply(&mut state, 5, init()).unwrap();
         state
     }
 
@@ -348,8 +346,8 @@ mod tests {
     #[test]
     fn time_never_goes_back() {
         let mut state = State::new();
-        apply(&mut state, 1, 1_000, init()).unwrap();
-        apply(&mut state, 2, 400, put("a")).unwrap();
+        apply(&mut state, 1_000, init()).unwrap();
+        apply(&mut state, 400, put("a")).unwrap();
         assert_eq!((state.now(), state.revision()), (1_000, Revision(2)));
     }
 }

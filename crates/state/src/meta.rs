@@ -1,6 +1,6 @@
-//! Everything in a log entry besides its operation.
+//! Everything that an evaluation needs besides its operation.
 
-use regent_types::{NodeId, Revision, TokenId};
+use regent_types::{NodeId, TokenId};
 use serde::{Deserialize, Serialize};
 
 /// Caller of an operation.
@@ -30,12 +30,10 @@ pub struct Leadership {
     pub node: NodeId,
 }
 
-/// Metadata of a log entry. Equal on every node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// Circumstances of an evaluation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Meta {
-    /// Revision base plus log index.
-    pub revision: Revision,
-    /// Leadership that appended the entry.
+    /// Leadership that evaluates the operation.
     pub leadership: Leadership,
     /// Log time in milliseconds, set by the leader; see [`crate::State::log_time`].
     pub at: u64,

@@ -65,8 +65,6 @@ pub struct RestorePlan {
     pub peer: String,
     /// Base URL of the member's REST API.
     pub http: String,
-    /// Log index of the restore: the one after the last applied entry.
-    pub index: u64,
     /// Wall clock time in milliseconds.
     pub at: u64,
     /// All new revisions are higher than this one. Needed only after a restore with a clock that was ahead.
@@ -147,7 +145,6 @@ impl State {
         let mut state = self.clone();
         let installed = changes.and_then(|changes| state.install(&changes));
         let _ = installed.expect("a program can encode and install its own changes");
-        state.revision_base = revision.0 - plan.index;
         Ok(state)
     }
 }

@@ -35,7 +35,6 @@ pub const MAX_DELIVERABLE: usize = 64;
 /// The replicated state. Cheap to clone. Dereferences to its [`Tables`].
 #[derive(Debug, Clone, Default)]
 pub struct State {
-    pub(crate) revision_base: u64,
     pub(crate) revision: Revision,
     pub(crate) now: u64,
     pub(crate) time_offset: i64,
@@ -93,12 +92,7 @@ impl State {
         self.agent(id).filter(is_led).ok_or(Rejection::Superseded)
     }
 
-    /// Returns the difference between revisions and log indexes.
-    pub fn revision_base(&self) -> u64 {
-        self.revision_base
-    }
-
-    /// Returns the revision of the last applied operation.
+    /// Returns the revision of the last change set. It rises by one with each, and jumps at a restore.
     pub fn revision(&self) -> Revision {
         self.revision
     }

@@ -85,7 +85,6 @@ impl Log {
 
     fn apply(&mut self, request: &Request) {
         let meta = Meta {
-            revision: Revision(self.state.revision().0 + 1),
             leadership: Leadership { term: 1, node: NODE },
             at: self.now,
         };

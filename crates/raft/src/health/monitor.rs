@@ -94,7 +94,7 @@ impl Monitor {
             role,
             http: context.member.http.clone(),
             peer: context.member.peer.clone(),
-            applied_index: view.applied_index,
+            revision: view.revision,
             log_now,
             wall_ms,
             clock_offset_ms: signed(wall_ms) - signed(view.state.cluster_time(log_now)),
@@ -127,11 +127,8 @@ impl Monitor {
         checkpoints.insert(self.context.node, self.context.published.checkpoints());
         let found = match digest::compare(&checkpoints, self.context.voters().len()) {
             DigestComparison::Agree => None,
-            DigestComparison::Diverged(node, index) => Some(Alarm::Diverged {
-                node,
-                revision: index,
-            }),
-            DigestComparison::Split(index) => Some(Alarm::DigestSplit { revision: index }),
+            DigestComparison::Diverged(node, index) => Some(Alarm::Diverged { node, index }),
+            DigestComparison::Split(index) => Some(Alarm::DigestSplit { index }),
         };
         let is_new = {
             let mut alarms = self.digest_alarms.lock();
@@ -149,11 +146,11 @@ impl Monitor {
         };
         metrics::counter!("regent_raft_digest_alarms_total").increment(1);
         tracing::error!(node = %self.context.node, alarm = ?found, "members have different states");
-        if let Alarm::Diverged { node, revision } = found
+        if let Alarm::Diverged { node, index } = found
             && node == self.context.node
         {
             let context = self.context.clone();
-            tokio::spawn(async move { stop_diverged_node(&context, revision).await });
+            tokio::spawn(async move { stop_diverged_node(&context, index).await });
         }
     }
 
@@ -250,7 +247,7 @@ impl Monitor {
                     .or_else(|| addresses.into_iter().next())
                     .unwrap_or_default()
             },
-            applied_index: report.map_or(0, |report| report.applied_index),
+            revision: report.map(|report| report.revision).unwrap_or_default(),
             digest: report
                 .and_then(|report| report.checkpoints.last())
                 .map(|last| format!("{}:{:016x}", last.index, last.digest)),

@@ -125,7 +125,6 @@ pub(super) async fn create(
         incarnation: record.incarnation.0,
         peer: founder.peer.clone(),
         http: founder.http.clone(),
-        index: start.index,
         at: terms.at,
         above: terms.above,
         keep_tokens: terms.keep_tokens,

@@ -5,7 +5,7 @@
 //! version    u16
 //! length     u32       length of the header's body
 //! checksum   u32       crc32 of version, length and body
-//! body       bincode   feature level, revision base, last log id, membership
+//! body       bincode   feature level, last log id, membership
 //! frame*     raw length u32, packed length u32, crc32 of the packed bytes u32, packed bytes (zstd)
 //! trailer    a frame header with zero lengths, whose checksum is the crc32 of the whole file before it,
 //!            and the number of frames, u64
@@ -57,8 +57,6 @@ const COMPRESSION_LEVEL: i32 = 1;
 pub(crate) struct Header {
     /// Feature level of the state.
     pub(super) feature_level: u32,
-    /// Difference between revisions and log indexes in the state.
-    pub(super) revision_base: u64,
     /// Last log entry and Raft membership contained in the state.
     meta: formats::SnapshotMeta,
 }
@@ -73,7 +71,6 @@ impl Header {
 /// Writes a snapshot of `state`.
 pub(crate) fn write(output: impl Write, state: &State, meta: &SnapshotMeta) -> io::Result<()> {
     let header = Header {
-        revision_base: state.revision_base(),
         meta: meta.clone().into(),
         feature_level: state.feature_level(),
     };
@@ -168,7 +165,7 @@ pub(crate) fn read(path: &Path, input: &mut impl Read) -> Result<(Header, State)
     let state = builder
         .finish(&reader)
         .map_err(|error| input.unreadable(error.to_string()))?;
-    if (state.revision_base(), state.feature_level()) != (header.revision_base, header.feature_level) {
+    if state.feature_level() != header.feature_level {
         return Err(input.damaged("the header does not match the state".to_owned()));
     }
     Ok((header, state))

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use regent_state::{Leadership, Meta, State, supported_level};
-use regent_types::{NodeId, Revision};
+use regent_types::NodeId;
 
 use super::store::RestoredSnapshot;
 use super::*;
@@ -44,7 +44,6 @@ fn state(count: u64, len: usize) -> State {
             node: NodeId(3),
         };
         let meta = Meta {
-            revision: Revision(index),
             leadership,
             at: index,
         };

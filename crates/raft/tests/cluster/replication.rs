@@ -293,7 +293,7 @@ async fn every_node_reports_cluster_status() -> Test {
             let complete = status
                 .members
                 .iter()
-                .all(|m| m.reachable && m.role != Role::Unknown && m.applied_index > 0);
+                .all(|m| m.reachable && m.role != Role::Unknown && m.revision.0 > 0);
             (complete && status.leader == Some(NodeId(leader)) && status.health == Health::Serving)
                 .then_some(status)
         })

@@ -9,7 +9,7 @@ use regent_state::operation::{Campaign, CreateCommand, InitCluster, RegisterAgen
 use regent_state::record::{Action, Capabilities, Capacity, CommandState, WaiterLocation};
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Rejection, Request, State};
 use regent_types::frame::{MAX_FRAME, ServerFrame};
-use regent_types::{AgentId, ClusterId, CommandId, NodeId, ReplicaName, Revision, Time, TokenId, UserName};
+use regent_types::{AgentId, ClusterId, CommandId, NodeId, ReplicaName, Time, TokenId, UserName};
 
 use super::connection::{Connection, ConnectionParams, Effect, JoinRequest, JoinResult};
 use crate::agents::connection_key::ConnectionKeys;
@@ -133,7 +133,6 @@ impl FuzzCluster {
 
     fn apply(&mut self, caller: Caller, operation: Operation) -> Result<Outcome, Rejection> {
         let meta = Meta {
-            revision: Revision(self.state.revision().0 + 1),
             leadership: Leadership { term: 1, node: NODE },
             at: self.now,
         };

@@ -73,11 +73,10 @@ mod tests {
     use regent_state::operation::{AgentConnected, InitCluster, RegisterAgent};
     use regent_state::record::{Capabilities, Capacity, WaiterLocation};
     use regent_state::{Caller, Leadership, Meta, Request};
-    use regent_types::{ClusterId, CommandId, Revision, TokenId, UserName};
+    use regent_types::{ClusterId, CommandId, TokenId, UserName};
 
     fn apply(state: &mut State, operation: Operation) {
         let meta = Meta {
-            revision: Revision(state.revision().0 + 1),
             leadership: Leadership::default(),
             at: 1,
         };

@@ -151,7 +151,6 @@ pub(super) fn cluster_status(app: &AppState, view: &View) -> Cluster {
 }
 
 fn describe(app: &AppState, view: &View, problems: Vec<ClusterProblem>) -> Cluster {
-    let base = view.state.revision_base();
     let status = app.node().status();
     let node_info = |id| app.node_info().of(id);
     let frozen_until = view.state.leases_frozen(app.node().cluster_now()).map(Time);
@@ -187,7 +186,7 @@ fn describe(app: &AppState, view: &View, problems: Vec<ClusterProblem>) -> Clust
                 version: info.map(|info| info.version),
                 http: member.http,
                 peer: member.peer,
-                applied_index: (member.applied_index > 0).then(|| Revision(base + member.applied_index)),
+                applied_index: (member.revision > Revision(0)).then_some(member.revision),
                 digest: member.digest,
                 reachable: member.reachable,
                 lag_ms: member.lag_ms,

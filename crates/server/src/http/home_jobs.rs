@@ -228,7 +228,6 @@ async fn propose_if_needed(
     operation: Operation,
 ) -> Result<Revision> {
     let meta = Meta {
-        revision: Revision(state.revision().0 + 1),
         leadership: Leadership::default(),
         at: request.app.node().log_now(),
     };

@@ -121,13 +121,12 @@ mod tests {
     use regent_state::operation::{InitCluster, RegisterAgent};
     use regent_state::record::{Capabilities, Capacity, Scheduling};
     use regent_state::{Caller, Leadership, Meta, Operation, Request};
-    use regent_types::{AgentId, ClusterId, NodeId, Revision, UserName};
+    use regent_types::{AgentId, ClusterId, NodeId, UserName};
 
     use super::*;
 
     fn apply(state: &mut State, operation: Operation) {
         let meta = Meta {
-            revision: Revision(state.revision().0 + 1),
             leadership: Leadership::default(),
             at: 1,
         };

@@ -335,7 +335,7 @@ fn next_step(
 mod tests {
     use regent_state::operation::InitCluster;
     use regent_state::{Caller, FIRST_LEVEL, Leadership, Meta, Request};
-    use regent_types::{ClusterId, Revision, UserName};
+    use regent_types::{ClusterId, UserName};
 
     use super::*;
 
@@ -378,7 +378,6 @@ mod tests {
 
         fn apply(&mut self, operation: Operation) {
             let meta = Meta {
-                revision: Revision(self.state.revision().0 + 1),
                 leadership: Leadership::default(),
                 at: 1,
             };

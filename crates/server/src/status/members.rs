@@ -143,7 +143,7 @@ fn absence(app: &AppState, state: &State, member: &MemberStatus) -> Option<Findi
 }
 
 fn lag(app: &AppState, member: &MemberStatus) -> Option<String> {
-    if let missing @ 1.. = app.problems().due_index().saturating_sub(member.applied_index) {
+    if let missing @ 1.. = app.problems().due_index().saturating_sub(member.revision.0) {
         return Some(format!("has not applied {missing} committed entries"));
     }
     app.node_info()

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use regent_state::{Caller, DueOperation, Leadership, Meta, Operation, Request, State};
-use regent_types::{CommandId, Revision, UserId};
+use regent_types::{CommandId, UserId};
 
 /// Queued sessions placed by one operation.
 const MAX_PLACED: usize = 64;
@@ -70,7 +70,6 @@ impl Turns {
 
 fn try_out(trial: &mut State, at: u64, operation: Operation) {
     let meta = Meta {
-        revision: Revision(trial.revision().0 + 1),
         leadership: Leadership::default(),
         at,
     };
@@ -100,7 +99,6 @@ mod tests {
 
     fn apply(state: &mut State, now: u64, caller: Caller, operation: Operation) -> Outcome {
         let meta = Meta {
-            revision: Revision(state.revision().0 + 1),
             leadership: Leadership::default(),
             at: now,
         };

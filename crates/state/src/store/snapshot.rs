@@ -33,7 +33,6 @@ pub const MAX_CHUNK: usize = 256 << 10;
 /// Everything that is not in a table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Header {
-    revision_base: u64,
     revision: Revision,
     now: u64,
     time_offset: i64,
@@ -99,7 +98,6 @@ impl State {
 
     fn header(&self) -> Header {
         Header {
-            revision_base: self.revision_base,
             revision: self.revision,
             now: self.now,
             time_offset: self.time_offset,
@@ -155,7 +153,7 @@ impl ItemDigest {
     fn new(header: &Header) -> Self {
         let mut hash = Xxh3::new();
         let EventId(floor, number) = header.events_floor;
-        for value in [header.revision_base, floor.0, number.into(), header.last_home.0] {
+        for value in [floor.0, number.into(), header.last_home.0] {
             hash.update(&value.to_le_bytes());
         }
         Self { hash, records: 0 }
@@ -345,7 +343,6 @@ impl StateBuilder {
         let state = &mut self.state;
         match item {
             Item::Header(header) => {
-                state.revision_base = header.revision_base;
                 state.revision = header.revision;
                 state.now = header.now;
                 state.time_offset = header.time_offset;

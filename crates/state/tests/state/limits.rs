@@ -16,8 +16,8 @@ use regent_state::{
 };
 use regent_types::lease::MAX_CANDIDATES;
 use regent_types::{
-    AgentId, CandidateId, ClusterId, CommandId, LeaseName, NodeId, Principal, ReplicaName, Revision,
-    SessionName, TemplateName, TokenId, UserName,
+    AgentId, CandidateId, ClusterId, CommandId, LeaseName, NodeId, Principal, ReplicaName, SessionName,
+    TemplateName, TokenId, UserName,
 };
 
 const NODE: Caller = Caller::Node(NodeId(1));
@@ -32,7 +32,6 @@ fn apply(state: &mut State, caller: Caller, operation: Operation) -> Applied {
 
 fn apply_once(state: &mut State, caller: Caller, operation: Operation, key: Option<u64>) -> Applied {
     let meta = Meta {
-        revision: Revision(state.revision().0 + 1),
         leadership: Leadership::default(),
         at: 1,
     };

@@ -16,7 +16,6 @@ use crate::restored::{self, plan};
 
 fn apply(state: &mut State, at: u64, caller: Caller, operation: Operation) -> Applied {
     let meta = Meta {
-        revision: Revision(state.revision().0 + 1),
         leadership: Leadership {
             term: 10,
             node: NodeId(7),
@@ -93,7 +92,7 @@ fn leases_and_connections_wait_for_old_leases() {
     let jobs = LeaseName::new("jobs").unwrap();
     let before = old.lease(&jobs).unwrap().token;
     let at = world.now + 60_000;
-    let mut new = old.restored_as(&plan(old, at)).unwrap();
+    let mut new = old.restored_as(&plan(at)).unwrap();
     const { assert!(LEASE_FREEZE_MS > MAX_TTL_MS) };
     for (now, left) in [(at, LEASE_FREEZE_MS), (at + LEASE_FREEZE_MS - 1, 1)] {
         let refused = Err(Rejection::LeasesFrozen {
@@ -119,7 +118,7 @@ fn leases_and_connections_wait_for_old_leases() {
 fn time_correction_does_not_shorten_the_wait() {
     let world = told(&[]);
     let at = world.now;
-    let mut new = world.state.restored_as(&plan(&world.state, at)).unwrap();
+    let mut new = world.state.restored_as(&plan(at)).unwrap();
     let correct = Operation::CorrectTime {
         offset_ms: i64::try_from(2 * LEASE_FREEZE_MS).unwrap(),
     };
@@ -136,7 +135,7 @@ fn dead_old_cluster_needs_no_wait() {
     let world = told(&[]);
     let confirmed = RestorePlan {
         old_cluster_is_dead: true,
-        ..plan(&world.state, world.now)
+        ..plan(world.now)
     };
     let mut new = world.state.restored_as(&confirmed).unwrap();
     assert_eq!(new.leases_frozen(world.now), None);
@@ -152,7 +151,7 @@ fn restore_and_acquire(old: &State, at: u64, above: Revision) -> (State, u64) {
     let confirmed = RestorePlan {
         old_cluster_is_dead: true,
         above,
-        ..plan(old, at)
+        ..plan(at)
     };
     let mut new = old.restored_as(&confirmed).unwrap();
     match acquire(&mut new, at).unwrap() {
@@ -192,7 +191,7 @@ fn tokens_of_the_old_cluster_are_rejected() {
     let before: FencingToken = world.state.lease(&jobs).unwrap().token;
     let confirmed = RestorePlan {
         old_cluster_is_dead: true,
-        ..plan(&world.state, world.now)
+        ..plan(world.now)
     };
     let mut new = world.state.restored_as(&confirmed).unwrap();
     acquire(&mut new, world.now).unwrap();
@@ -226,7 +225,7 @@ fn transitional_sessions_are_settled_by_a_restore() {
     let confirmed = RestorePlan {
         old_cluster_is_dead: true,
         keep_tokens: true,
-        ..plan(&world.state, world.now)
+        ..plan(world.now)
     };
     let new = world.state.restored_as(&confirmed).unwrap();
     let is = |name: &str| {
@@ -250,15 +249,11 @@ fn transitional_sessions_are_settled_by_a_restore() {
 #[test]
 fn invalid_restores_are_rejected() {
     let empty = State::new();
-    let nothing = RestorePlan {
-        index: 1,
-        ..plan(&told(&[]).state, 1)
-    };
-    assert_eq!(empty.restored_as(&nothing).unwrap_err(), RestoreError::Empty);
+    assert_eq!(empty.restored_as(&plan(1)).unwrap_err(), RestoreError::Empty);
     let world = told(&[]);
     let nobody = RestorePlan {
         admin_token: None,
-        ..plan(&world.state, world.now)
+        ..plan(world.now)
     };
     assert_eq!(
         world.state.restored_as(&nobody).unwrap_err(),
@@ -267,7 +262,7 @@ fn invalid_restores_are_rejected() {
     let above = Revision((1 << 53) - 5);
     let exhausted = RestorePlan {
         above,
-        ..plan(&world.state, world.now)
+        ..plan(world.now)
     };
     assert_eq!(
         world.state.restored_as(&exhausted).unwrap_err(),
@@ -279,7 +274,7 @@ fn invalid_restores_are_rejected() {
 #[test]
 fn only_restored_clusters_record_a_restore() {
     let world = told(&[]);
-    let new = world.state.restored_as(&plan(&world.state, world.now)).unwrap();
+    let new = world.state.restored_as(&plan(world.now)).unwrap();
     assert!(world.state.restored().is_none());
     assert!(bytes(&new).len() > 100);
     assert_ne!(new.content_digest(), world.state.content_digest());
@@ -299,7 +294,7 @@ fn exclusive_sessions_wait_for_the_longest_host_timeout() {
     ]);
     let confirmed = RestorePlan {
         old_cluster_is_dead: true,
-        ..plan(&world.state, world.now)
+        ..plan(world.now)
     };
     let new = world.state.restored_as(&confirmed).unwrap();
     new.check().unwrap();

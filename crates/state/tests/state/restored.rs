@@ -9,14 +9,13 @@ use regent_types::{ClusterId, NodeId, Revision, TokenId};
 use super::harness::world::{bytes, decode};
 
 /// Returns a plan with default options.
-pub(crate) fn plan(state: &State, at: u64) -> RestorePlan {
+pub(crate) fn plan(at: u64) -> RestorePlan {
     RestorePlan {
         cluster: ClusterId::new("new").unwrap(),
         node: NodeId(7),
         incarnation: [7; 16],
         peer: "10.0.0.7:7000".to_owned(),
         http: "http://10.0.0.7:8000".to_owned(),
-        index: state.revision().0 - state.revision_base() + 1,
         at,
         above: Revision(0),
         keep_tokens: false,
@@ -30,7 +29,7 @@ pub(crate) fn plan(state: &State, at: u64) -> RestorePlan {
 pub(crate) fn check(old: &State, at: u64, keep_tokens: bool) {
     let plan = RestorePlan {
         keep_tokens,
-        ..plan(old, at)
+        ..plan(at)
     };
     let new = old.restored_as(&plan).unwrap();
     let again = old.restored_as(&plan).unwrap();
@@ -40,7 +39,6 @@ pub(crate) fn check(old: &State, at: u64, keep_tokens: bool) {
     assert_eq!(bytes(&copy), bytes(&new));
 
     assert_eq!(new.cluster_id(), Some(&plan.cluster));
-    assert_eq!(new.revision().0, new.revision_base() + plan.index);
     assert!(new.now() >= old.now().max(at));
     assert!(
         new.revision() > old.revision(),
@@ -83,7 +81,6 @@ pub(crate) fn check(old: &State, at: u64, keep_tokens: bool) {
     // Restore the new cluster once more.
     let third = new.restored_as(&RestorePlan {
         cluster: ClusterId::new("third").unwrap(),
-        index: plan.index + 1,
         ..plan
     });
     let third = third.unwrap();

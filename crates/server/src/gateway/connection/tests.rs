@@ -81,9 +81,8 @@ impl World {
     }
 
     fn apply(&mut self, caller: Caller, operation: Operation) -> Result<Outcome, Rejection> {
-        let revision = Revision(self.state.revision().0 + 1);
+        let _revision = Revision(self.state.revision().0 + 1);
         let meta = Meta {
-            revision,
             leadership: LEADERSHIP,
             at: self.now,
         };

@@ -13,7 +13,6 @@ const TTL: u64 = 1_000;
 
 fn apply(state: &mut State, caller: Caller, operation: Operation) {
     let meta = Meta {
-        revision: Revision(state.revision().0 + 1),
         leadership: LEADERSHIP,
         at: 1,
     };

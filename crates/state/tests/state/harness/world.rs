@@ -67,7 +67,7 @@ impl World {
             old_cluster_is_dead: true,
             admin_token: None,
             recovery_key: self.state.recovery_key().cloned(),
-            ..crate::restored::plan(backup, self.now)
+            ..crate::restored::plan(self.now)
         };
         let state = backup.restored_as(&plan).unwrap();
         *self = Self {
@@ -106,17 +106,17 @@ impl World {
             operation,
         };
         let meta = Meta {
-            revision: Revision(self.first.revision().0 + self.log.len() as u64 + 1),
             leadership: self.leadership,
             at: self.now,
         };
         let before = self.state.clone();
         let applied = self.state.apply(&meta, &request);
+        let revision = self.state.revision();
         self.log
             .push((meta, request.encode(before.feature_level()).unwrap()));
         self.outcomes.push(applied.clone());
         if self.is_unchecked {
-            return (meta.revision, applied);
+            return (revision, applied);
         }
         self.state
             .check()
@@ -126,7 +126,7 @@ impl World {
             before.digest(),
             "the digest covers every operation"
         );
-        let mut events = self.state.events().from(EventId(meta.revision, 0));
+        let mut events = self.state.events().from(EventId(revision, 0));
         assert!(
             applied.is_ok() || events.next().is_none(),
             "{request:?} was rejected, but has events"
@@ -145,7 +145,7 @@ impl World {
                 "{without_key:?} was rejected, but changed something"
             );
         }
-        (meta.revision, applied)
+        (revision, applied)
     }
 
     /// Returns all requests so far.

@@ -73,9 +73,7 @@ impl Cluster {
     }
 
     fn apply_as(&mut self, caller: Caller, operation: Operation) -> Applied {
-        let revision = Revision(self.state.revision().0 + 1);
         let meta = Meta {
-            revision,
             leadership: Leadership::default(),
             at: self.now,
         };
@@ -129,8 +127,6 @@ impl Cluster {
             incarnation: [0; 16],
             peer: String::new(),
             http: String::new(),
-            index: 1,
-            term: 1,
             at: self.now,
             above: Revision(0),
             keep_tokens: true,
