@@ -1,24 +1,23 @@
 //! openraft's type parameters and settings.
 //!
-//! Defines the data in the log (`Proposal`), the result of applying it (`Reply`) and the address of a member
-//! (`Member`), and lists every openraft setting that differs from its default, with the reason. The rest of
+//! Defines the address of a member (`Member`), and lists every openraft setting that differs from its default, with the reason. The rest of
 //! the crate uses the type aliases below instead of openraft's generics.
 
 use std::fmt;
 
-use bytes::Bytes;
-use regent_state::Leadership;
+use regent_state::{Installation, Leadership};
 use regent_types::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::parts::Part;
 use crate::time::system::millis;
 use crate::timing::Timing;
 
 openraft::declare_raft_types!(
-    /// The openraft type configuration of a Regent cluster.
+    /// The openraft type configuration of a Regent cluster. The result of an entry is `None` unless it completes a change set.
     pub(crate) TypeConfig:
-        D = Proposal,
-        R = Reply,
+        D = Part,
+        R = Option<Installation>,
         NodeId = u64,
         Node = Member,
 );
@@ -31,8 +30,8 @@ pub(crate) type LogId = openraft::LogId<LeaderId>;
 pub(crate) type Vote = openraft::Vote<LeaderId>;
 /// One entry of the replicated log.
 pub(crate) type Entry = openraft::Entry<LeaderId, Payload>;
-/// Content of an entry: blank, a proposal, or a membership change.
-pub(crate) type Payload = openraft::EntryPayload<Proposal, Membership>;
+/// Content of an entry: blank, a part of a change set, or a membership change.
+pub(crate) type Payload = openraft::EntryPayload<Part, Membership>;
 /// Voters and learners, with their addresses.
 pub(crate) type Membership = openraft::Membership<u64, Member>;
 /// A Raft membership and the log id of the entry that set it.
@@ -47,45 +46,6 @@ pub(crate) fn leadership_of(log_id: &LogId) -> Leadership {
         term: leader.term,
         node: NodeId(leader.node_id),
     }
-}
-
-/// Maximum size of `Proposal::body` in bytes.
-///
-/// It bounds what one entry adds to a replication request. A session with a full manifest, or an agent's
-/// first report with several thousand sessions, stays below it.
-pub const MAX_PROPOSAL: usize = 1024 * 1024;
-
-/// A replicated operation.
-///
-/// The node that received the request encodes the body once. It stays encoded until it is applied.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Proposal {
-    /// Log time in milliseconds, set by the leader when it appends the entry.
-    pub(crate) at: u64,
-    /// An encoded `regent_state::Request`, at most [`MAX_PROPOSAL`] bytes.
-    pub(crate) body: Bytes,
-}
-
-impl fmt::Display for Proposal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "proposal at {} of {} bytes", self.at, self.body.len())
-    }
-}
-
-// openraft logs entries at debug level, and the body may contain a password or token hash.
-impl fmt::Debug for Proposal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
-/// Result of applying one entry, encoded for the node that received the request.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Reply {
-    /// Revision of the change set.
-    pub(crate) revision: u64,
-    /// The result, encoded by `regent_state::encode_applied`; empty for entries that are not proposals.
-    pub(crate) applied: Bytes,
 }
 
 /// Addresses of a cluster member.
@@ -173,14 +133,5 @@ mod tests {
         assert_eq!(config.enable_leader_restore, Some(false));
         assert!(!config.enable_tick && !config.enable_elect);
         assert!(config.install_snapshot_timeout > 60_000);
-    }
-
-    #[test]
-    fn debug_output_of_proposal_hides_body() {
-        let proposal = Proposal {
-            at: 7,
-            body: Bytes::from_static(b"secret"),
-        };
-        assert_eq!(format!("{proposal:?}"), "proposal at 7 of 6 bytes");
     }
 }

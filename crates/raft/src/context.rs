@@ -67,6 +67,8 @@ pub(crate) struct NodeContext {
     pub(crate) quorum_lost_since: Mutex<Option<Instant>>,
     /// Time since which this node has no working leader, and no election runs.
     pub(crate) leader_lost_since: Mutex<Option<Instant>>,
+    #[cfg(feature = "testing")]
+    pub(crate) disturbances: crate::disturbances::Disturbances,
     /// Stops all tasks and closes all connections.
     pub(crate) stop: CancellationToken,
     /// Tasks that use the port, the log or openraft. Shutdown waits for them.

@@ -11,22 +11,22 @@ use regent_types::NodeId;
 /// Reason why a write was not acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// No leader was found before the deadline. The write was not appended.
+    /// No leader was found before the deadline. The write has no effect.
     #[error("no leader elected; reachable nodes: {}", list(reachable))]
     NoLeader {
         /// Members that this node can reach, including itself.
         reachable: Vec<NodeId>,
     },
-    /// No quorum is reachable. The write was not appended.
+    /// No quorum is reachable. The write has no effect.
     #[error("no quorum; reachable nodes: {}", list(reachable))]
     NoQuorum {
         /// Members that this node can reach, including itself.
         reachable: Vec<NodeId>,
     },
-    /// Too many proposals are in flight. The write was not appended.
+    /// Too many proposals are in flight. The write has no effect.
     #[error("too many writes in flight; retry later")]
     Busy,
-    /// The encoded operation exceeds the size limit. The write was not appended.
+    /// The encoded operation exceeds the size limit. The write has no effect.
     #[error("the operation is too large: {size} bytes encoded, the maximum is {limit}")]
     TooLarge {
         /// Size of the encoded operation in bytes.
@@ -34,14 +34,19 @@ pub enum ProposeError {
         /// Size limit in bytes.
         limit: usize,
     },
-    /// The operation or its changes need a higher feature level than the cluster has. The write was not appended.
+    /// The operation or its changes need a higher feature level than the cluster has. The write has no effect.
     #[error("some nodes still run an older version; upgrade all nodes first")]
     NeedsUpgrade,
+    /// A rule has panicked in the operation with this name. The write has no effect.
+    #[error(
+        "the operation {0} has failed because of a bug in Regent, and has changed nothing; the log of the leader has the details"
+    )]
+    Panicked(String),
     /// The write was sent, but no response arrived. It may have been applied, may be applied later, or may be
     /// lost.
     #[error("the outcome of the write is unknown")]
     OutcomeUnknown,
-    /// This node is stopping, has failed, has a hung disk, or has diverged from the majority. The write was not appended.
+    /// This node is stopping, has failed, has a hung disk, or has diverged from the majority. The write has no effect.
     #[error("this node does not serve requests: {0}")]
     Stopped(String),
 }
@@ -57,7 +62,7 @@ impl ProposeError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::NoLeader { .. } | Self::NoQuorum { .. } | Self::Busy | Self::Stopped(_) => true,
-            Self::TooLarge { .. } | Self::NeedsUpgrade | Self::OutcomeUnknown => false,
+            Self::TooLarge { .. } | Self::NeedsUpgrade | Self::Panicked(_) | Self::OutcomeUnknown => false,
         }
     }
 }

@@ -4,16 +4,18 @@
 //! to follow the leadership and to call other nodes. No other crate uses openraft or sled directly.
 //!
 //! - `node` is the public handle; `start` creates a node.
-//! - `propose` and `read` implement writes and linearizable reads on any node.
+//! - `propose` and `read` implement writes and linearizable reads on any node. `propose::leader` turns requests into change sets.
 //! - `health` detects failures and replaces the leader; `timing` has the timeouts.
 //! - `membership` forms the cluster, decides which peers may connect, and changes the Raft membership.
-//! - `time` keeps the time that entries are stamped with.
-//! - `machine` applies entries; `log` and `snapshot` store them.
+//! - `time` keeps the time at which requests are evaluated.
+//! - `machine` installs change sets, which `parts` splits into entries; `log` and `snapshot` store them.
 //! - `transport` connects the nodes; `formats` keeps openraft's types off the wire and the disk.
 //! - `backup` writes backups; `offline` restores them, and recovers a cluster that lost its quorum.
 //!
+//! Requests, results and change sets are opaque here. Of the records, this crate reads only the members and the cluster.
+//!
 //! Invariants:
-//! - A write that was reported as rejected was never appended (`propose`).
+//! - A write that was reported as refused never takes effect (`propose`).
 //! - A read only uses a round of heartbeats that starts after the read arrived (`read`).
 //! - A node that lost its data never votes again under its old id (`membership::identity`).
 //! - Log time never goes back (`time::log_clock`).
@@ -25,6 +27,8 @@ mod config;
 mod connection_limiter;
 mod context;
 mod descriptors;
+#[cfg(feature = "testing")]
+mod disturbances;
 mod error;
 mod folder;
 mod formats;
@@ -40,6 +44,7 @@ mod node;
 pub mod offline;
 mod offload;
 mod options;
+mod parts;
 mod peer_handler;
 mod propose;
 mod read;
@@ -55,10 +60,12 @@ mod transport;
 pub mod workbench;
 
 pub use backup::{Backup, BackupInfo};
-pub use config::{MAX_PROPOSAL, SnapshotPolicy};
+pub use config::SnapshotPolicy;
 pub use connection_limiter::{ConnectionLimiter, ConnectionPermit, counted_address};
 pub use context::LeadershipView;
 pub use descriptors::ConnectionLimits;
+#[cfg(feature = "testing")]
+pub use disturbances::Disturbance;
 pub use error::{CallError, ChangeError, ProposeError, ReadError, StartError, TransferError};
 pub use folder::{FolderError, has_log};
 pub use log::{LogError, MemoryDisk};
@@ -68,7 +75,7 @@ pub use membership::joining::{JoiningFolder, MemberInfo};
 pub use node::Node;
 pub use options::{ClusterSecret, MIN_SECRET_BYTES, Options, SecretTooShort, Storage};
 pub use peer_handler::PeerService;
-pub use propose::Proposed;
+pub use propose::{MAX_PROPOSAL, Proposed};
 pub use snapshot::SnapshotError;
 pub use sockets::tls::Tls;
 pub use sockets::{Port, Sockets, Stream, Tcp};

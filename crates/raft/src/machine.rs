@@ -1,15 +1,15 @@
-//! The replicated state machine that openraft drives: applies entries, publishes the state, takes and
-//! installs snapshots.
+//! The replicated state machine that openraft drives: installs change sets, publishes the state, takes and
+//! installs snapshots. It runs no rule.
 //!
 //! The state is kept in memory. After a restart it is rebuilt from the newest snapshot and the log. Entries
 //! are applied in batches. The new state is published before the writers of that batch get their responses,
-//! so a client that has a response finds its write in the published state. `regent_state` decides the result
-//! of each request.
+//! so a client that has a response finds its write in the published state.
 //!
-//! An entry that cannot be decoded, or a feature level that this program does not support, stops the node.
-//! Skipping the entry would make this node silently diverge from the others.
+//! A set that cannot be decoded, or a feature level that this program does not support, stops the node.
+//! Skipping the set would make this node silently diverge from the others.
 
-use std::collections::VecDeque;
+mod checkpoints;
+
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -17,22 +17,23 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use arc_swap::ArcSwap;
-use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
-use parking_lot::Mutex;
-use regent_state::{Leadership, Meta, Request, State, encode_applied};
-use regent_types::{NodeId, Revision};
+use regent_state::faults::{self, Fault};
+use regent_state::{Installation, State};
+use regent_types::Revision;
 use tokio::sync::watch;
 use tracing::{debug, info};
 
+use self::checkpoints::CheckpointLog;
 use crate::config::{
-    Entry, LeaderId, LogId, Membership, Payload, Reply, SnapshotMeta, StoredMembership, TypeConfig,
+    Entry, LeaderId, LogId, Membership, Payload, SnapshotMeta, StoredMembership, TypeConfig,
 };
-use crate::health::digest::Checkpoint;
+use crate::health::digest::Checkpoints;
 use crate::log::Log;
 use crate::offload::Offload;
+use crate::parts::IncompleteSet;
 use crate::snapshot::{SnapshotError, SnapshotFile, SnapshotStore, is_due};
 
 /// openraft with Regent's types and state machine.
@@ -41,12 +42,6 @@ pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 /// Maximum entries applied before the state is published. Bounds how far published reads lag under full load,
 /// and how long the task runs without yielding.
 const APPLY_BATCH: usize = 256;
-/// Distance between checkpoints in log entries. Checkpoints are at multiples of this index, so that all nodes
-/// take them at the same entries.
-const CHECKPOINT_INTERVAL: u64 = 64;
-/// Number of checkpoints kept: 16,384 entries. Must exceed the lag between members, or their checkpoints have
-/// no index in common.
-const MAX_CHECKPOINTS: usize = 256;
 
 /// The replicated state after one log entry.
 #[derive(Clone, Debug)]
@@ -57,7 +52,7 @@ pub struct View {
     pub revision: Revision,
     /// Index of the last applied entry; zero before the first.
     pub applied_index: u64,
-    /// Log id of the last applied entry; needed for backups.
+    /// Entry after which the log continues this state; see [`StateMachine::last_whole`].
     pub(crate) last: Option<LogId>,
     /// Raft membership at that entry.
     pub(crate) membership: Arc<StoredMembership>,
@@ -70,10 +65,13 @@ pub(crate) struct PublishedState(Arc<PublishedData>);
 struct PublishedData {
     view: ArcSwap<View>,
     revision: watch::Sender<Revision>,
-    checkpoints: Mutex<VecDeque<Checkpoint>>,
+    checkpoints: CheckpointLog,
     /// Whether the next request of openraft for a snapshot must not be refused.
     snapshot_requested: AtomicBool,
-    bytes_since_snapshot: AtomicU64,
+    /// Size of the entries that were applied since the start.
+    applied_bytes: AtomicU64,
+    /// The value of `applied_bytes` at the last snapshot.
+    snapshot_bytes: AtomicU64,
 }
 
 impl PublishedState {
@@ -81,9 +79,10 @@ impl PublishedState {
         Self(Arc::new(PublishedData {
             revision: watch::Sender::new(view.revision),
             view: ArcSwap::from_pointee(view),
-            checkpoints: Mutex::default(),
+            checkpoints: CheckpointLog::default(),
             snapshot_requested: AtomicBool::default(),
-            bytes_since_snapshot: AtomicU64::default(),
+            applied_bytes: AtomicU64::default(),
+            snapshot_bytes: AtomicU64::default(),
         }))
     }
 
@@ -97,9 +96,9 @@ impl PublishedState {
         self.0.revision.subscribe()
     }
 
-    /// Returns the latest checkpoints, oldest first.
-    pub(crate) fn checkpoints(&self) -> Vec<Checkpoint> {
-        self.0.checkpoints.lock().iter().copied().collect()
+    /// Returns the latest checkpoints.
+    pub(crate) fn checkpoints(&self) -> Checkpoints {
+        self.0.checkpoints.get()
     }
 
     /// Sets whether openraft's next request for a snapshot must not be refused.
@@ -107,9 +106,19 @@ impl PublishedState {
         self.0.snapshot_requested.store(requested, Relaxed);
     }
 
-    /// Returns the size of the operations that were applied after the last snapshot.
+    /// Returns the size of the entries that were applied since the start.
+    pub(crate) fn applied_bytes(&self) -> u64 {
+        self.0.applied_bytes.load(Relaxed)
+    }
+
+    /// Returns the size of the entries that were applied after the last snapshot.
     pub(crate) fn bytes_since_snapshot(&self) -> u64 {
-        self.0.bytes_since_snapshot.load(Relaxed)
+        self.applied_bytes()
+            .saturating_sub(self.0.snapshot_bytes.load(Relaxed))
+    }
+
+    fn note_snapshot(&self) {
+        self.0.snapshot_bytes.store(self.applied_bytes(), Relaxed);
     }
 
     fn publish(&self, view: View) {
@@ -123,6 +132,10 @@ impl PublishedState {
 pub(crate) struct StateMachine {
     state: State,
     applied: Option<LogId>,
+    incomplete: IncompleteSet,
+    /// Last applied entry that left no set incomplete. Snapshots and backups end here, so that their readers get all its parts from
+    /// the log.
+    last_whole: Option<LogId>,
     membership: Arc<StoredMembership>,
     published: PublishedState,
     /// Last entry that was committed before the start. Earlier states are not published: no reader needs them, and
@@ -166,6 +179,8 @@ impl StateMachine {
         let machine = Self {
             state,
             applied: meta.last_log_id,
+            incomplete: IncompleteSet::default(),
+            last_whole: meta.last_log_id,
             membership,
             published: published.clone(),
             publish_from: log.committed(),
@@ -175,58 +190,50 @@ impl StateMachine {
         Ok((machine, published))
     }
 
-    /// Applies one entry. Only encodes the result if `encode_result` is true.
-    fn apply_one(&mut self, entry: &Entry, encode_result: bool) -> Result<Reply, io::Error> {
-        let LogId { leader_id, index } = entry.log_id;
-        let mut reply = Bytes::new();
-        match &entry.payload {
-            Payload::Blank => {}
+    /// Applies one entry. Returns a result if it completes a change set.
+    fn apply_one(&mut self, entry: Entry) -> Result<Option<Installation>, io::Error> {
+        let index = entry.log_id.index;
+        let mut installation = None;
+        match entry.payload {
+            // Each leader begins with a blank entry.
+            Payload::Blank => self.incomplete.clear(),
             Payload::Membership(membership) => {
                 info!(index, %membership, "Raft membership changed");
-                let membership = StoredMembership::new(Some(entry.log_id), membership.clone());
-                self.membership = Arc::new(membership);
+                self.incomplete.clear();
+                self.membership = Arc::new(StoredMembership::new(Some(entry.log_id), membership));
             }
-            Payload::Normal(proposal) => {
-                let request = Request::decode(&proposal.body).map_err(|error| {
-                    let what = format!("cannot decode the operation at index {index}: {error}");
-                    io::Error::new(io::ErrorKind::InvalidData, what)
-                })?;
-                if let regent_state::Operation::RaiseFeatureLevel { level } = request.operation {
-                    regent_state::check_level(level).map_err(io::Error::other)?;
-                }
-                let leadership = Leadership {
-                    term: leader_id.term,
-                    node: NodeId(leader_id.node_id),
-                };
-                let meta = Meta {
-                    leadership,
-                    at: proposal.at,
-                };
-                let applied = self.state.apply(&meta, &request);
-                let bytes = &self.published.0.bytes_since_snapshot;
-                bytes.fetch_add(proposal.body.len() as u64, Relaxed);
-                if encode_result {
-                    let encoded = encode_applied(self.state.feature_level(), &applied);
-                    reply = Bytes::from(encoded.map_err(io::Error::other)?);
+            Payload::Normal(part) => {
+                self.published
+                    .0
+                    .applied_bytes
+                    .fetch_add(part.body.len() as u64, Relaxed);
+                if let Some(changes) = self.incomplete.add(part) {
+                    installation = Some(self.install(index, &changes)?);
                 }
             }
         }
         self.applied = Some(entry.log_id);
-        if index.is_multiple_of(CHECKPOINT_INTERVAL) {
-            let mut ring = self.published.0.checkpoints.lock();
-            if ring.len() == MAX_CHECKPOINTS {
-                ring.pop_front();
-            }
-            ring.push_back(Checkpoint {
-                index,
-                level: self.state.feature_level(),
-                digest: self.state.digest(),
-            });
+        if self.incomplete.is_empty() || faults::seeded(Fault::SnapshotBetweenParts) {
+            self.last_whole = self.applied;
         }
-        Ok(Reply {
-            revision: self.state.revision().0,
-            applied: reply,
-        })
+        let checkpoints = &self.published.0.checkpoints;
+        checkpoints.record_sets(index, &self.state);
+        // A start must not be slow.
+        if self.applied > self.publish_from {
+            checkpoints.record_tables(index, &self.state, self.offload);
+        }
+        Ok(installation)
+    }
+
+    fn install(&mut self, index: u64, changes: &[u8]) -> Result<Installation, io::Error> {
+        let installation = self.state.install(changes).map_err(|error| {
+            let what = format!("cannot install the change set at index {index}: {error}");
+            io::Error::new(io::ErrorKind::InvalidData, what)
+        })?;
+        if installation == Installation::Void {
+            debug!(index, "skipped a change set whose parent was not installed");
+        }
+        Ok(installation)
     }
 
     /// Makes this node's records differ from the other nodes'.
@@ -236,7 +243,7 @@ impl StateMachine {
     }
 
     /// Publishes the state, then sends the responses.
-    fn publish(&mut self, responses: &mut Vec<(ApplyResponder<TypeConfig>, Reply)>) {
+    fn publish(&mut self, responses: &mut Vec<(ApplyResponder<TypeConfig>, Option<Installation>)>) {
         if self.applied < self.publish_from && responses.is_empty() {
             return;
         }
@@ -244,7 +251,7 @@ impl StateMachine {
             state: self.state.clone(),
             revision: self.state.revision(),
             applied_index: index_of(self.applied),
-            last: self.applied,
+            last: self.last_whole,
             membership: self.membership.clone(),
         });
         for (responder, reply) in responses.drain(..) {
@@ -254,7 +261,7 @@ impl StateMachine {
 
     fn meta(&self) -> SnapshotMeta {
         SnapshotMeta {
-            last_log_id: self.applied,
+            last_log_id: self.last_whole,
             last_membership: StoredMembership::clone(&self.membership),
         }
     }
@@ -280,7 +287,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 Some(Err(error)) => break Err(error),
                 Some(Ok(item)) => item,
             };
-            match self.apply_one(&entry, responder.is_some()) {
+            match self.apply_one(entry) {
                 Ok(reply) => responses.extend(responder.map(|responder| (responder, reply))),
                 Err(error) => break Err(error),
             }
@@ -310,7 +317,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
-        self.published.0.bytes_since_snapshot.store(0, Relaxed);
+        self.published.note_snapshot();
         SnapshotWriter {
             state: self.state.clone(),
             meta: self.meta(),
@@ -328,10 +335,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             .await??;
         self.state = restored.state;
         self.applied = restored.meta.last_log_id;
+        self.incomplete.clear();
+        self.last_whole = self.applied;
         self.membership = Arc::new(restored.meta.last_membership);
         // The old checkpoints are digests of the state that was just replaced.
-        self.published.0.checkpoints.lock().clear();
-        self.published.0.bytes_since_snapshot.store(0, Relaxed);
+        self.published.0.checkpoints.clear();
+        self.published.note_snapshot();
         self.publish(&mut Vec::new());
         info!(last = ?self.applied, "installed snapshot from the leader");
         Ok(())

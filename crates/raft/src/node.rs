@@ -66,10 +66,10 @@ impl Node {
         self.parts.context.identity.cluster_id()
     }
 
-    /// Replicates an operation and waits until the leader has applied it. Works on every node.
+    /// Lets the leader evaluate an operation, and waits until it has installed the changes. Works on every node.
     ///
     /// # Errors
-    /// Only after [`ProposeError::OutcomeUnknown`] can the operation have been appended or still be appended.
+    /// Only after [`ProposeError::OutcomeUnknown`] can the operation have taken effect, or still do so.
     pub async fn propose(&self, request: &Request, deadline: Instant) -> Result<Proposed, ProposeError> {
         self.parts.proposals.propose(request, deadline).await
     }
@@ -233,6 +233,12 @@ impl Node {
             });
             let _ = corrupted.await;
         }
+    }
+
+    /// Disturbs the next batch that this node evaluates as the leader.
+    #[cfg(feature = "testing")]
+    pub fn disturb(&self, disturbance: crate::Disturbance) {
+        self.parts.context.disturbances.set_next(disturbance);
     }
 
     /// Makes this node act as if the process of the leader had ended, to test that this does not disturb a healthy

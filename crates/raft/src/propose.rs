@@ -1,37 +1,37 @@
-//! Writes: sends proposals from any node to the leader's log, in batches.
+//! Writes: brings proposals from any node to the leader, in batches. `leader` evaluates and appends them.
 //!
 //! A proposal waits in one of two queues: `local` on the leader, `forward` on other nodes. All proposals
 //! queued at the same time form one batch: one call to openraft, or one frame to the leader. There is no
 //! artificial delay.
 //!
-//! Invariant: a proposal is only reported as rejected if it was certainly not appended. That is the case if
-//! the frame was not sent, or if the leader or openraft rejected the proposal before appending it. All other
-//! failures leave the outcome unknown. Rejected proposals are retried until their deadline, because elections
+//! Invariant: a proposal is only reported as refused if it certainly has no effect. That is the case if
+//! the frame was not sent, if the proposal was not appended, or if its change set is void. All other
+//! failures leave the outcome unknown. Refused proposals are retried until their deadline, because elections
 //! and leadership transfers are short.
 
-use std::pin::pin;
+mod leader;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
-use openraft::error::ClientWriteError;
-use openraft::raft::{WriteOption, WriteResponse};
 use regent_state::{Applied, Request, decode_applied};
 use regent_types::{NodeId, Revision};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
-use crate::config::{MAX_PROPOSAL, Proposal, TypeConfig};
 use crate::context::NodeContext;
 use crate::error::ProposeError;
 use crate::gather::gather;
-use crate::health::failure_detector::LeaderState;
 use crate::time::cluster_clock::ClusterClock;
 use crate::time::system::millis;
 use crate::timing::HEARTBEAT_INTERVAL;
 use crate::transport::channel::RequestError;
 use crate::transport::wire::{ProposeReply, Request as PeerRequest, Response};
+
+/// Maximum size of an encoded request in bytes. A session with a full manifest, or an agent's first report with several thousand
+/// sessions, stays below it. The changes of a request have no limit.
+pub const MAX_PROPOSAL: usize = 1024 * 1024;
 
 /// Maximum proposals in flight from this node's callers; further ones fail with `Busy`.
 const MAX_OWN: usize = 8_192;
@@ -61,7 +61,7 @@ const DEPOSED_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Proposed {
     /// Revision of the operation.
     pub revision: Revision,
-    /// Result of applying the operation. A rejection by the state machine is also a result.
+    /// Result of the operation. A rejection by a rule is also a result.
     pub applied: Applied,
 }
 
@@ -71,7 +71,18 @@ struct PendingProposal {
     deadline: Instant,
     reply: oneshot::Sender<ProposeReply>,
     /// Counts towards the maximum in flight; released with the reply.
-    permit: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl PendingProposal {
+    /// Returns false if the caller has stopped waiting.
+    fn is_awaited(&self) -> bool {
+        !self.reply.is_closed() && self.deadline > Instant::now()
+    }
+
+    fn answer(self, reply: ProposeReply) {
+        let _ = self.reply.send(reply);
+    }
 }
 
 /// Accepts proposals from this node's callers and from other nodes.
@@ -139,6 +150,7 @@ impl Proposals {
             Err(ProposeError::Busy) => "busy",
             Err(ProposeError::TooLarge { .. }) => "too_large",
             Err(ProposeError::NeedsUpgrade) => "needs_upgrade",
+            Err(ProposeError::Panicked(_)) => "panicked",
             Err(ProposeError::OutcomeUnknown) => "unknown",
             Err(ProposeError::Stopped(_)) => "stopped",
         };
@@ -174,7 +186,7 @@ impl Proposals {
                     body: body.clone(),
                     deadline,
                     reply,
-                    permit,
+                    _permit: permit,
                 };
                 if queue.try_send(pending).is_err() {
                     return Err(ProposeError::Busy);
@@ -193,6 +205,10 @@ impl Proposals {
                     Ok(Ok(ProposeReply::NotLeader)) => rejected_without_quorum = false,
                     Ok(Ok(ProposeReply::NoQuorum)) => rejected_without_quorum = true,
                     Ok(Ok(ProposeReply::Busy)) => return Err(ProposeError::Busy),
+                    Ok(Ok(ProposeReply::NeedsUpgrade)) => return Err(ProposeError::NeedsUpgrade),
+                    Ok(Ok(ProposeReply::Panicked(operation))) => {
+                        return Err(ProposeError::Panicked(operation));
+                    }
                     // The outcome is reported as unknown, the task has ended, or the deadline has passed. In
                     // all cases the proposal may have been appended.
                     Ok(Ok(ProposeReply::Unknown) | Err(_)) | Err(_) => {
@@ -213,7 +229,7 @@ impl Proposals {
         }
     }
 
-    /// Appends proposals that another node forwarded, and returns one reply per proposal.
+    /// Queues proposals that another node forwarded, and returns one reply per proposal.
     pub(crate) async fn propose_forwarded(&self, timeout: Duration, bodies: Vec<Bytes>) -> Vec<ProposeReply> {
         let deadline = Instant::now() + timeout;
         let mut responses = Vec::with_capacity(bodies.len());
@@ -234,7 +250,7 @@ impl Proposals {
                 body,
                 deadline,
                 reply,
-                permit,
+                _permit: permit,
             };
             responses.push(match self.local.try_send(pending) {
                 Ok(()) => Ok(response),
@@ -260,68 +276,8 @@ pub(crate) async fn run(proposals: Arc<Proposals>, queues: ProposalQueues) {
     let stop = proposals.context.stop.clone();
     tokio::select! {
         () = stop.cancelled() => {}
-        () = run_local(&proposals, queues.local) => {}
+        () = leader::run(&proposals, queues.local) => {}
         () = run_forward(&proposals.context, queues.forward) => {}
-    }
-}
-
-/// Stamps each batch with the log time and appends it with one call to openraft.
-async fn run_local(proposals: &Proposals, mut queue: mpsc::Receiver<PendingProposal>) {
-    let context = &proposals.context;
-    let mut batch = Vec::with_capacity(MAX_BATCH);
-    while gather(&mut queue, &mut batch, MAX_BATCH).await > 0 {
-        // Do not append proposals whose callers have stopped waiting.
-        batch.retain(|pending| !pending.reply.is_closed() && pending.deadline > Instant::now());
-        if batch.is_empty() {
-            continue;
-        }
-        let rejection = if context.leadership.borrow().own.is_none() {
-            Some(ProposeReply::NotLeader)
-        } else if context.leader_state() != LeaderState::Leading {
-            Some(ProposeReply::NoQuorum)
-        } else {
-            None
-        };
-        let raft = context.raft.get();
-        let (Some(raft), None) = (raft, &rejection) else {
-            let reply = rejection.unwrap_or(ProposeReply::NotLeader);
-            for pending in batch.drain(..) {
-                let _ = pending.reply.send(reply.clone());
-            }
-            continue;
-        };
-        let at = proposals.clock.stamp();
-        let (bodies, waiting): (Vec<_>, Vec<_>) = batch
-            .drain(..)
-            .map(|p| (Proposal { at, body: p.body }, (p.reply, p.permit)))
-            .unzip();
-        match raft.client_write_many(bodies, WriteOption::default()).await {
-            Ok(results) => drop(tokio::spawn(send_replies(results, waiting))),
-            // openraft has shut down; no proposal was accepted.
-            Err(_) => {
-                for (reply, _permit) in waiting {
-                    let _ = reply.send(ProposeReply::NotLeader);
-                }
-            }
-        }
-    }
-}
-
-/// Sends the result of each proposal of a batch to its caller, in order.
-async fn send_replies<E>(
-    results: impl Stream<Item = Result<Result<WriteResponse<TypeConfig>, ClientWriteError<TypeConfig>>, E>>,
-    waiting: Vec<(oneshot::Sender<ProposeReply>, OwnedSemaphorePermit)>,
-) {
-    // The stream ends early if openraft shuts down, and panics if it is polled again after that.
-    let mut results = pin!(results.fuse());
-    for (reply, _permit) in waiting {
-        let result = match results.next().await {
-            Some(Ok(Ok(written))) => ProposeReply::Done(written.response),
-            Some(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => ProposeReply::NotLeader,
-            // Another leader discarded the entry, or openraft has shut down.
-            Some(Ok(Err(_)) | Err(_)) | None => ProposeReply::Unknown,
-        };
-        let _ = reply.send(result);
     }
 }
 
@@ -338,9 +294,7 @@ async fn run_forward(context: &Arc<NodeContext>, mut queue: mpsc::Receiver<Pendi
         if waiting.is_empty() && gather(&mut queue, &mut waiting, MAX_BATCH).await == 0 {
             return;
         }
-        waiting.retain(|pending: &PendingProposal| {
-            !pending.reply.is_closed() && pending.deadline > Instant::now()
-        });
+        waiting.retain(PendingProposal::is_awaited);
         let mut bytes = 0;
         let fits = waiting.iter().take_while(|pending| {
             bytes += pending.body.len();
@@ -379,7 +333,7 @@ async fn forward(context: &NodeContext, leader: Option<NodeId>, batch: Vec<Pendi
     let reply_to_all = match result {
         Ok(Response::Propose(replies)) if replies.len() == batch.len() => {
             for (pending, reply) in batch.into_iter().zip(replies) {
-                let _ = pending.reply.send(reply);
+                pending.answer(reply);
             }
             return;
         }
@@ -388,7 +342,7 @@ async fn forward(context: &NodeContext, leader: Option<NodeId>, batch: Vec<Pendi
         Ok(_) | Err(RequestError::Lost) => ProposeReply::Unknown,
     };
     for pending in batch {
-        let _ = pending.reply.send(reply_to_all.clone());
+        pending.answer(reply_to_all.clone());
     }
 }
 
@@ -396,28 +350,4 @@ async fn forward(context: &NodeContext, leader: Option<NodeId>, batch: Vec<Pendi
 async fn deposed(context: &NodeContext, leader: NodeId) {
     context.leader_is_gone(leader).await;
     tokio::time::sleep(DEPOSED_LEADER_TIMEOUT).await;
-}
-
-#[cfg(test)]
-mod tests {
-    use futures::stream;
-
-    use super::*;
-
-    /// A node that stopped with a batch in flight polled openraft's stream after its end, which panics.
-    #[tokio::test]
-    async fn proposals_without_result_have_an_unknown_outcome() {
-        let one_failure = stream::unfold(0, |n| async move { (n == 0).then_some((Err(()), 1)) });
-        let permits = Arc::new(Semaphore::new(3));
-        let (mut waiting, mut responses) = (Vec::new(), Vec::new());
-        for _ in 0..3 {
-            let (reply, response) = oneshot::channel();
-            waiting.push((reply, permits.clone().try_acquire_owned().unwrap()));
-            responses.push(response);
-        }
-        send_replies(one_failure, waiting).await;
-        for response in responses {
-            assert!(matches!(response.await, Ok(ProposeReply::Unknown)));
-        }
-    }
 }

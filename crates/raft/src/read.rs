@@ -56,8 +56,12 @@ impl Reads {
             return Ok(self.context.published.load());
         }
         let index = self.read_index(deadline).await?.index;
-        self.wait_applied(deadline, |view| view.applied_index >= index)
-            .await
+        let view = self
+            .wait_applied(deadline, |view| view.applied_index >= index)
+            .await?;
+        #[cfg(feature = "testing")]
+        let view = self.context.disturbances.view_for_read(view);
+        Ok(view)
     }
 
     /// See [`crate::Node::confirm`].

@@ -22,12 +22,7 @@ const RECORDS_PER_ENTRY_UNDER_LOAD: u64 = 4;
 
 /// Returns whether a snapshot is due under load.
 pub(crate) fn is_due(state: &regent_state::State, entries_since_last: u64) -> bool {
-    entries_since_last >= records(state) / RECORDS_PER_ENTRY_UNDER_LOAD
-}
-
-/// Returns the number of records that determine the size of a snapshot.
-fn records(state: &regent_state::State) -> u64 {
-    (state.sessions().len() + state.commands().len()) as u64
+    entries_since_last >= state.record_count() / RECORDS_PER_ENTRY_UNDER_LOAD
 }
 
 #[cfg(test)]

@@ -90,6 +90,8 @@ async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Node, 
         halt: watch::Sender::new(None),
         quorum_lost_since: Mutex::new(None),
         leader_lost_since: Mutex::new(None),
+        #[cfg(feature = "testing")]
+        disturbances: crate::disturbances::Disturbances::default(),
         stop: stop.clone(),
         tasks: TaskTracker::new(),
     });

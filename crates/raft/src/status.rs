@@ -209,7 +209,6 @@ pub(crate) struct Report {
     pub(crate) clock_offset_ms: i64,
     /// Wrong clocks found by this node while it leads; empty on other nodes.
     pub(crate) wrong_clocks: Vec<WrongClock>,
-    /// Latest state digests, oldest first.
-    pub(crate) checkpoints: Vec<crate::health::digest::Checkpoint>,
+    pub(crate) checkpoints: crate::health::digest::Checkpoints,
     pub(crate) syncs: SyncTimes,
 }

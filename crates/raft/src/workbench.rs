@@ -8,10 +8,11 @@ use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{Entry, LeaderId, LogId, Payload, Proposal, TypeConfig, Vote};
+use crate::config::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote};
 use crate::error::StartError;
 use crate::log::{Log, LogError, MemoryDisk, encode_entry};
 use crate::offload::Offload;
+use crate::parts::Part;
 use crate::snapshot::SnapshotStore;
 
 /// Node id of the leader in all entries.
@@ -183,7 +184,7 @@ pub async fn inspect(data: &Path) -> Result<LogContents, StartError> {
 fn entry(term: u64, index: u64, body: Bytes) -> Entry {
     Entry {
         log_id: log_id(term, index),
-        payload: Payload::Normal(Proposal { at: index, body }),
+        payload: Payload::Normal(Part::whole(body)),
     }
 }
 

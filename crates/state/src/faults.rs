@@ -39,6 +39,16 @@ pub enum Fault {
     NotFoundTrusted,
     /// [`HomeFault::ManifestsIgnored`], for a whole process.
     ManifestsIgnored,
+    /// A change set is installed on another state than its parent.
+    ParentUnchecked,
+    /// A later leadership appends a change set that an earlier one has evaluated.
+    AppendedByAnyLeader,
+    /// A rejection is answered before the sets on which it rests are committed.
+    EarlyRefusal,
+    /// A snapshot claims to cover the first parts of an incomplete change set.
+    SnapshotBetweenParts,
+    /// A linearizable read on the leader returns its draft.
+    UncommittedRead,
 }
 
 /// A promise about files that can be broken. Only the model tests of homes set these faults, each for one thread.
@@ -62,7 +72,7 @@ pub enum HomeFault {
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 17] = [
         Self::AcknowledgedBeforeSynced,
         Self::VoteNotPersisted,
         Self::StaleRead,
@@ -75,6 +85,11 @@ impl Fault {
         Self::HostLeaseIgnored,
         Self::NotFoundTrusted,
         Self::ManifestsIgnored,
+        Self::ParentUnchecked,
+        Self::AppendedByAnyLeader,
+        Self::EarlyRefusal,
+        Self::SnapshotBetweenParts,
+        Self::UncommittedRead,
     ];
 
     /// Returns the fault's name in environment variables.
@@ -92,6 +107,11 @@ impl Fault {
             Self::HostLeaseIgnored => "host-lease-ignored",
             Self::NotFoundTrusted => "not-found-trusted",
             Self::ManifestsIgnored => "manifests-ignored",
+            Self::ParentUnchecked => "parent-unchecked",
+            Self::AppendedByAnyLeader => "appended-by-any-leader",
+            Self::EarlyRefusal => "early-refusal",
+            Self::SnapshotBetweenParts => "snapshot-between-parts",
+            Self::UncommittedRead => "uncommitted-read",
         }
     }
 }
@@ -119,7 +139,7 @@ impl FromStr for Fault {
 #[cfg(any(test, feature = "testing"))]
 mod seeding {
     use std::cell::Cell;
-    use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+    use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
 
     use regent_types::TemplateName;
 
@@ -134,6 +154,7 @@ mod seeding {
     const DAY_MS: i64 = 86_400_000;
     static SEEDED: AtomicU8 = AtomicU8::new(NONE);
     static NEXT_VERSION: AtomicBool = AtomicBool::new(false);
+    static PART_BYTES: AtomicUsize = AtomicUsize::new(0);
     static TIME_LAPSE: AtomicBool = AtomicBool::new(false);
 
     /// Sets the fault of this process.
@@ -155,6 +176,16 @@ mod seeding {
     pub fn breaks(fault: HomeFault) -> bool {
         let is_in_process = fault == HomeFault::ManifestsIgnored && seeded(Fault::ManifestsIgnored);
         is_in_process || HOME_FAULT.get() == Some(fault)
+    }
+
+    /// Makes this process split change sets into parts of this size, so that small ones have several parts, too.
+    pub fn set_part_bytes(bytes: usize) {
+        PART_BYTES.store(bytes, Ordering::SeqCst);
+    }
+
+    /// Returns the size of parts, if a test has set one.
+    pub fn part_bytes() -> Option<usize> {
+        Some(PART_BYTES.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
     }
 
     /// Panics at the events that [`PANICKING_NAME`] describes.
@@ -198,7 +229,7 @@ mod seeding {
 #[cfg(any(test, feature = "testing"))]
 pub use seeding::{
     HOME_FAULT, PANICKING_NAME, be_next_version, breaks, is_next_version, is_time_lapse, needs_next_level,
-    seed, seeded, start_time_lapse,
+    part_bytes, seed, seeded, set_part_bytes, start_time_lapse,
 };
 
 #[cfg(any(test, feature = "testing"))]
@@ -214,6 +245,13 @@ pub(crate) const fn panic_at(_: EventKind, _: &AnyRecord) {}
 #[inline]
 pub const fn breaks(_: HomeFault) -> bool {
     false
+}
+
+/// Returns the size of parts, if a test has set one: never in this build.
+#[cfg(not(any(test, feature = "testing")))]
+#[inline]
+pub const fn part_bytes() -> Option<usize> {
+    None
 }
 
 /// Returns true if this fault is active: never in this build.

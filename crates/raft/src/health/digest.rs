@@ -1,10 +1,10 @@
 //! Compares the state digests of the members.
 //!
-//! Applying entries is deterministic, so different digests mean faulty hardware or an incompatible build. A
+//! Installing change sets decides nothing, so different digests mean faulty hardware or an incompatible build. A
 //! node that differs from a majority must stop serving. If no majority agrees, it is unknown which node is
 //! right, and an alarm is raised.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use regent_types::NodeId;
 use serde::{Deserialize, Serialize};
@@ -14,10 +14,17 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Checkpoint {
     /// Index of the entry. All nodes take checkpoints at the same indexes.
     pub(crate) index: u64,
-    /// Feature level that the state was applied with. Only digests of the same level are comparable.
-    pub(crate) level: u32,
     /// Digest of the state.
     pub(crate) digest: u64,
+}
+
+/// The latest digests of one member, oldest first.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Checkpoints {
+    /// Digests of the installed change sets.
+    pub(crate) sets: VecDeque<Checkpoint>,
+    /// Digests of all records.
+    pub(crate) tables: VecDeque<Checkpoint>,
 }
 
 /// Result of comparing digests.
@@ -33,17 +40,29 @@ pub(crate) enum DigestComparison {
 
 /// Finds the latest index at which members differ. A majority is counted among all `members` voters, not only
 /// among those that reported.
-pub(crate) fn compare(reports: &BTreeMap<NodeId, Vec<Checkpoint>>, members: usize) -> DigestComparison {
-    let mut at: BTreeMap<(u64, u32), BTreeMap<NodeId, u64>> = BTreeMap::new();
-    for (&node, checkpoints) in reports {
+pub(crate) fn compare(reports: &BTreeMap<NodeId, Checkpoints>, members: usize) -> DigestComparison {
+    match compare_one_kind(reports.iter().map(|(node, all)| (*node, &all.sets)), members) {
+        DigestComparison::Agree => {
+            compare_one_kind(reports.iter().map(|(node, all)| (*node, &all.tables)), members)
+        }
+        difference => difference,
+    }
+}
+
+fn compare_one_kind<'a>(
+    reports: impl Iterator<Item = (NodeId, &'a VecDeque<Checkpoint>)>,
+    members: usize,
+) -> DigestComparison {
+    let mut at: BTreeMap<u64, BTreeMap<NodeId, u64>> = BTreeMap::new();
+    for (node, checkpoints) in reports {
         for checkpoint in checkpoints {
-            at.entry((checkpoint.index, checkpoint.level))
+            at.entry(checkpoint.index)
                 .or_default()
                 .insert(node, checkpoint.digest);
         }
     }
     let majority = members / 2 + 1;
-    for (&(index, _), digests) in at.iter().rev() {
+    for (&index, digests) in at.iter().rev() {
         let mut votes: BTreeMap<u64, usize> = BTreeMap::new();
         for digest in digests.values() {
             *votes.entry(*digest).or_default() += 1;
@@ -65,15 +84,13 @@ pub(crate) fn compare(reports: &BTreeMap<NodeId, Vec<Checkpoint>>, members: usiz
 mod tests {
     use super::*;
 
-    fn reports(digests: &[(u64, &[(u64, u64)])]) -> BTreeMap<NodeId, Vec<Checkpoint>> {
-        let checkpoints = |list: &[(u64, u64)]| {
-            list.iter()
-                .map(|&(index, digest)| Checkpoint {
-                    index,
-                    level: 1,
-                    digest,
-                })
-                .collect()
+    fn reports(digests: &[(u64, &[(u64, u64)])]) -> BTreeMap<NodeId, Checkpoints> {
+        let checkpoints = |list: &[(u64, u64)]| Checkpoints {
+            sets: list
+                .iter()
+                .map(|&(index, digest)| Checkpoint { index, digest })
+                .collect(),
+            tables: VecDeque::new(),
         };
         digests
             .iter()
@@ -106,14 +123,5 @@ mod tests {
             compare(&reports(&[(1, &[(64, 7)]), (2, &[(64, 8)])]), 3),
             DigestComparison::Split(64)
         );
-    }
-
-    #[test]
-    fn different_feature_levels_are_not_compared() {
-        let mut reports = reports(&[(1, &[(64, 7)]), (2, &[(64, 8)])]);
-        for checkpoint in reports.get_mut(&NodeId(2)).unwrap() {
-            checkpoint.level = 2;
-        }
-        assert_eq!(compare(&reports, 2), DigestComparison::Agree);
     }
 }

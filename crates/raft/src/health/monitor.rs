@@ -118,7 +118,7 @@ impl Monitor {
     }
 
     fn compare_digests(self: &Arc<Self>) {
-        let mut checkpoints: BTreeMap<NodeId, Vec<digest::Checkpoint>> = self
+        let mut checkpoints: BTreeMap<NodeId, digest::Checkpoints> = self
             .reports
             .lock()
             .iter()
@@ -249,7 +249,7 @@ impl Monitor {
             },
             revision: report.map(|report| report.revision).unwrap_or_default(),
             digest: report
-                .and_then(|report| report.checkpoints.last())
+                .and_then(|report| report.checkpoints.sets.back())
                 .map(|last| format!("{}:{:016x}", last.index, last.digest)),
             reachable,
             handshake_error,

@@ -9,8 +9,9 @@ use openraft::Membership;
 use super::engine::Watermark;
 use super::record::{self, BODY, CHECKSUM};
 use super::watermark::{SLOT_BYTES, WatermarkFile};
-use crate::config::{Entry, LeaderId, LogId, Payload, Proposal, Vote};
+use crate::config::{Entry, LeaderId, LogId, Payload, Vote};
 use crate::formats;
+use crate::parts::Part;
 
 /// Decodes the record of an entry.
 pub fn log_record(bytes: &[u8]) {
@@ -82,13 +83,10 @@ fn in_folder<T>(name: &str, bytes: &[u8], work: impl FnOnce(&Path) -> T) -> T {
 /// Returns one entry of each kind.
 pub(crate) fn entries() -> Vec<Entry> {
     let membership = Membership::new_with_defaults(vec![[1, 2].into(), [1].into()], [1, 2]);
-    let proposal = Proposal {
-        at: 77,
-        body: Bytes::from_static(b"body"),
-    };
+    let part = Part::whole(Bytes::from_static(b"body"));
     let payloads = [
         Payload::Blank,
-        Payload::Normal(proposal),
+        Payload::Normal(part),
         Payload::Membership(membership),
     ];
     (5..)

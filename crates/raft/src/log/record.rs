@@ -9,11 +9,12 @@ use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::codec;
-use crate::config::{Entry, LeaderId, LogId, Payload, Proposal};
+use crate::config::{Entry, LeaderId, LogId, Payload};
 use crate::formats::Membership;
+use crate::parts::Part;
 
 /// Version of the entry format. A new format gets the next number, and old versions stay readable.
-const ENTRY_VERSION: u8 = 1;
+const ENTRY_VERSION: u8 = 2;
 /// Version of the value format.
 const VALUE_VERSION: u8 = 1;
 
@@ -23,7 +24,7 @@ const KIND: usize = 29;
 const PAYLOAD: usize = 30;
 
 const BLANK: u8 = 0;
-const PROPOSAL: u8 = 1;
+const PART: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
 /// Reason why a record is invalid.
@@ -46,7 +47,7 @@ pub(crate) enum RecordError {
 /// Encodes an entry.
 pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
     let body_len = match &entry.payload {
-        Payload::Normal(proposal) => 8 + proposal.body.len(),
+        Payload::Normal(part) => 16 + part.body.len(),
         Payload::Blank | Payload::Membership(_) => 0,
     };
     let mut bytes = Vec::with_capacity(PAYLOAD + body_len);
@@ -57,10 +58,12 @@ pub(crate) fn encode_entry(entry: &Entry) -> Vec<u8> {
     bytes.extend_from_slice(&entry.log_id.index.to_le_bytes());
     match &entry.payload {
         Payload::Blank => bytes.push(BLANK),
-        Payload::Normal(proposal) => {
-            bytes.push(PROPOSAL);
-            bytes.extend_from_slice(&proposal.at.to_le_bytes());
-            bytes.extend_from_slice(&proposal.body);
+        Payload::Normal(part) => {
+            bytes.push(PART);
+            bytes.extend_from_slice(&part.set.to_le_bytes());
+            bytes.extend_from_slice(&part.number.to_le_bytes());
+            bytes.extend_from_slice(&part.count.to_le_bytes());
+            bytes.extend_from_slice(&part.body);
         }
         Payload::Membership(membership) => {
             bytes.push(MEMBERSHIP);
@@ -79,10 +82,14 @@ pub(crate) fn decode_entry(index: u64, bytes: &[u8]) -> Result<Entry, RecordErro
     let payload = match bytes[KIND] {
         BLANK if payload.is_empty() => Payload::Blank,
         BLANK => return Err(RecordError::Payload),
-        PROPOSAL => {
-            let (at, body) = payload.split_first_chunk().ok_or(RecordError::Payload)?;
-            Payload::Normal(Proposal {
-                at: u64::from_le_bytes(*at),
+        PART => {
+            let (set, rest) = payload.split_first_chunk().ok_or(RecordError::Payload)?;
+            let (number, rest) = rest.split_first_chunk().ok_or(RecordError::Payload)?;
+            let (count, body) = rest.split_first_chunk().ok_or(RecordError::Payload)?;
+            Payload::Normal(Part {
+                set: u64::from_le_bytes(*set),
+                number: u32::from_le_bytes(*number),
+                count: u32::from_le_bytes(*count),
                 body: Bytes::copy_from_slice(body),
             })
         }
@@ -173,14 +180,13 @@ mod tests {
         };
         vec![
             entry(Payload::Blank),
-            entry(Payload::Normal(Proposal {
-                at: 77,
+            entry(Payload::Normal(Part {
+                set: 77,
+                number: 3,
+                count: 4,
                 body: Bytes::from_static(b"body"),
             })),
-            entry(Payload::Normal(Proposal {
-                at: 0,
-                body: Bytes::new(),
-            })),
+            entry(Payload::Normal(Part::whole(""))),
             entry(Payload::Membership(openraft::Membership::new_with_defaults(
                 vec![std::collections::BTreeSet::from([1])],
                 [(1, member.clone()), (2, member)].into_iter().map(|(id, _)| id),
@@ -195,6 +201,15 @@ mod tests {
             assert_eq!(decode_entry(9, &bytes).unwrap(), entry);
             assert_eq!(decode_log_id(9, &bytes).unwrap(), entry.log_id);
         }
+    }
+
+    /// Later versions read the logs that this one has written.
+    #[test]
+    fn entries_keep_their_bytes() {
+        let word = |value: u64| value.to_le_bytes();
+        let part = [&[PART][..], &word(77), &[3, 0, 0, 0], &[4, 0, 0, 0], b"body"].concat();
+        let expected = [&word(3)[..], &word(2), &word(9), &part].concat();
+        assert_eq!(encode_entry(&samples()[1])[BODY..], expected);
     }
 
     #[test]

@@ -110,7 +110,7 @@ pub(super) fn weight(entry: &Entry) -> usize {
     const OVERHEAD: usize = 128;
     match &entry.payload {
         Payload::Blank => OVERHEAD,
-        Payload::Normal(proposal) => OVERHEAD + proposal.body.len(),
+        Payload::Normal(part) => OVERHEAD + part.body.len(),
         // Memberships are rare and small: an id and two addresses per node.
         Payload::Membership(membership) => OVERHEAD + 256 * membership.nodes().count(),
     }
@@ -121,7 +121,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::config::{LeaderId, LogId, Proposal};
+    use crate::config::{LeaderId, LogId};
+    use crate::parts::Part;
 
     fn entry(index: u64, len: usize) -> Entry {
         Entry {
@@ -129,10 +130,7 @@ mod tests {
                 leader_id: LeaderId { term: 1, node_id: 1 },
                 index,
             },
-            payload: Payload::Normal(Proposal {
-                at: 0,
-                body: Bytes::from(vec![0; len]),
-            }),
+            payload: Payload::Normal(Part::whole(Bytes::from(vec![0; len]))),
         }
     }
 

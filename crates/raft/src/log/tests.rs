@@ -14,8 +14,9 @@ use openraft::type_config::TypeConfigExt;
 use super::engine::Engine;
 use super::sled::SledEngine;
 use super::*;
-use crate::config::{Entry, LeaderId, LogId, Payload, Proposal, TypeConfig, Vote};
+use crate::config::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote};
 use crate::folder::FolderError;
+use crate::parts::Part;
 
 fn id(term: u64, index: u64) -> LogId {
     LogId {
@@ -29,7 +30,7 @@ pub(super) fn entry(term: u64, index: u64, len: usize) -> Entry {
     let body = Bytes::from(vec![fill; len]);
     Entry {
         log_id: id(term, index),
-        payload: Payload::Normal(Proposal { at: index, body }),
+        payload: Payload::Normal(Part::whole(body)),
     }
 }
 

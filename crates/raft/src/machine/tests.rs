@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use futures::stream;
@@ -16,13 +17,14 @@ use openraft::storage::RaftLogStorage;
 use openraft::testing::log::{StoreBuilder, Suite};
 use regent_state::operation::{InitCluster, PutTemplate};
 use regent_state::record::{Manifest, Needs, TemplateSettings};
-use regent_state::{Caller, FIRST_LEVEL, Operation, decode_applied};
-use regent_types::{ClusterId, TemplateName, UserName};
+use regent_state::{Caller, Draft, Leadership, Meta, Operation, Request};
+use regent_types::{ClusterId, NodeId, TemplateName, UserName};
 use tempfile::TempDir;
 
 use super::*;
-use crate::config::{Member, Proposal, SnapshotPolicy, Vote, raft_config};
+use crate::config::{Member, SnapshotPolicy, Vote, raft_config};
 use crate::log::MemoryDisk;
+use crate::parts::Part;
 use crate::timing::Timing;
 
 async fn open(log: Log, data: &Path) -> (Log, StateMachine, PublishedState) {
@@ -107,18 +109,37 @@ pub(crate) fn request(number: u64, len: usize) -> Request {
     }
 }
 
-pub(crate) fn entry(index: u64, len: usize) -> Entry {
-    let body = Bytes::from(request(index, len).encode(FIRST_LEVEL).unwrap());
-    let log_id = LogId {
-        leader_id: LeaderId { term: 1, node_id: 1 },
-        index,
-    };
+/// Returns the change sets of all requests, in order.
+fn sets(len: usize) -> impl Iterator<Item = Part> {
+    let mut draft = Some(Draft::of(&State::new()));
+    (1..).map(move |number| {
+        let meta = Meta {
+            leadership: Leadership::default(),
+            at: 1_000 + number,
+        };
+        let (next, evaluation) = draft
+            .take()
+            .unwrap()
+            .evaluate(&meta, &request(number, len))
+            .unwrap();
+        draft = Some(next);
+        Part::whole(evaluation.changes)
+    })
+}
+
+/// Returns the entries of a log that has the set of request `n` at index `n`.
+pub(crate) fn entries(indexes: RangeInclusive<u64>, len: usize) -> Vec<Entry> {
+    let all = (1..=*indexes.end()).zip(sets(len));
+    all.filter(|(index, _)| indexes.contains(index))
+        .map(|(index, part)| entry(index, Payload::Normal(part)))
+        .collect()
+}
+
+fn entry(index: u64, payload: Payload) -> Entry {
+    let leader_id = LeaderId { term: 1, node_id: 1 };
     Entry {
-        log_id,
-        payload: Payload::Normal(Proposal {
-            at: 1_000 + index,
-            body,
-        }),
+        log_id: LogId { leader_id, index },
+        payload,
     }
 }
 
@@ -134,12 +155,13 @@ async fn apply(
 async fn snapshot_and_replay_give_equal_states() {
     let data = tempfile::tempdir().unwrap();
     let (_, mut one, published) = open(in_memory(&MemoryDisk::default()), data.path()).await;
-    apply(&mut one, (1..=300).map(|i| entry(i, 200))).await.unwrap();
+    apply(&mut one, entries(1..=300, 200)).await.unwrap();
     assert_eq!(published.load().applied_index, 300);
     assert_eq!(*published.subscribe().borrow(), Revision(300));
     assert_eq!(
         published
             .checkpoints()
+            .sets
             .iter()
             .map(|c| c.index)
             .collect::<Vec<_>>(),
@@ -148,42 +170,103 @@ async fn snapshot_and_replay_give_equal_states() {
 
     let other_data = tempfile::tempdir().unwrap();
     let (_, mut two, other) = open(in_memory(&MemoryDisk::default()), other_data.path()).await;
-    apply(&mut two, (1..=150).map(|i| entry(i, 200))).await.unwrap();
-    assert_eq!(other.checkpoints(), published.checkpoints()[..2]);
+    apply(&mut two, entries(1..=150, 200)).await.unwrap();
+    assert!(
+        other
+            .checkpoints()
+            .sets
+            .iter()
+            .eq(published.checkpoints().sets.range(..2))
+    );
     let snapshot = one.get_snapshot_builder().await.build_snapshot().await.unwrap();
     two.install_snapshot(&snapshot.meta, snapshot.snapshot)
         .await
         .unwrap();
     assert_eq!(other.load().applied_index, 300);
     assert!(
-        other.checkpoints().is_empty(),
+        other.checkpoints().sets.is_empty(),
         "digests of the replaced state are removed"
     );
 
     // Both nodes continue and must stay equal, including their digests.
-    apply(&mut one, (301..=400).map(|i| entry(i, 200))).await.unwrap();
-    apply(&mut two, (301..=400).map(|i| entry(i, 200))).await.unwrap();
+    apply(&mut one, entries(301..=400, 200)).await.unwrap();
+    apply(&mut two, entries(301..=400, 200)).await.unwrap();
     assert_eq!(
         other.load().state.content_digest(),
         published.load().state.content_digest()
     );
-    assert_eq!(other.checkpoints(), published.checkpoints()[4..]);
+    assert!(
+        other
+            .checkpoints()
+            .sets
+            .iter()
+            .eq(published.checkpoints().sets.range(4..))
+    );
 }
 
 #[tokio::test]
 async fn undecodable_entry_stops_the_state_machine() {
     let data = tempfile::tempdir().unwrap();
     let (_, mut machine, published) = open(in_memory(&MemoryDisk::default()), data.path()).await;
-    let mut broken = entry(3, 50);
-    broken.payload = Payload::Normal(Proposal {
-        at: 0,
-        body: Bytes::from_static(&[0xff, 1, 2]),
-    });
-    let refused = apply(&mut machine, [entry(1, 50), entry(2, 50), broken, entry(4, 50)])
-        .await
-        .unwrap_err();
-    assert!(refused.to_string().contains("operation at index 3"), "{refused}");
+    let mut log = entries(1..=4, 50);
+    log[2].payload = Payload::Normal(Part::whole(vec![1, 0xff, 2]));
+    let refused = apply(&mut machine, log).await.unwrap_err();
+    assert!(refused.to_string().contains("change set at index 3"), "{refused}");
     assert_eq!(published.load().applied_index, 2);
+}
+
+/// Returns the entries 2 and 3 with the two halves of the second set.
+fn halves() -> [Entry; 2] {
+    let whole = sets(50).nth(1).unwrap().body;
+    let bodies = [(0, whole.slice(..10)), (1, whole.slice(10..))];
+    bodies.map(|(number, body)| {
+        let part = Part {
+            set: 7,
+            number,
+            count: 2,
+            body,
+        };
+        entry(2 + u64::from(number), Payload::Normal(part))
+    })
+}
+
+#[tokio::test]
+async fn snapshot_and_backup_end_before_an_incomplete_set() {
+    let data = tempfile::tempdir().unwrap();
+    let disk = MemoryDisk::default();
+    let (log, mut machine, published) = open(in_memory(&disk), data.path()).await;
+    apply(&mut machine, entries(1..=1, 50)).await.unwrap();
+    apply(&mut machine, halves().into_iter().take(1)).await.unwrap();
+    let view = published.load();
+    assert_eq!((view.applied_index, view.revision), (2, Revision(1)));
+    assert_eq!(view.backup().meta.last_log_id.unwrap().index, 1);
+    machine
+        .get_snapshot_builder()
+        .await
+        .build_snapshot()
+        .await
+        .unwrap();
+
+    let (_, mut restarted, published) = open(log, data.path()).await;
+    assert_eq!(restarted.applied_state().await.unwrap().0.unwrap().index, 1);
+    apply(&mut restarted, halves()).await.unwrap();
+    assert_eq!(published.load().revision, Revision(2));
+}
+
+#[tokio::test]
+async fn next_leader_drops_an_incomplete_set() {
+    let data = tempfile::tempdir().unwrap();
+    let (_, mut machine, published) = open(in_memory(&MemoryDisk::default()), data.path()).await;
+    let [first, second] = halves();
+    apply(&mut machine, entries(1..=1, 50)).await.unwrap();
+    apply(
+        &mut machine,
+        [first, entry(3, Payload::Blank), entry(4, second.payload)],
+    )
+    .await
+    .unwrap();
+    let view = published.load();
+    assert_eq!((view.last.unwrap().index, view.revision), (4, Revision(1)));
 }
 
 #[tokio::test]
@@ -192,16 +275,14 @@ async fn startup_uses_newest_snapshot_and_refuses_a_gap() {
     let disk = MemoryDisk::default();
     let digest = {
         let (_, mut machine, published) = open(in_memory(&disk), data.path()).await;
-        apply(&mut machine, (1..=10).map(|i| entry(i, 50))).await.unwrap();
+        apply(&mut machine, entries(1..=10, 50)).await.unwrap();
         machine
             .get_snapshot_builder()
             .await
             .build_snapshot()
             .await
             .unwrap();
-        apply(&mut machine, (11..=20).map(|i| entry(i, 50)))
-            .await
-            .unwrap();
+        apply(&mut machine, entries(11..=20, 50)).await.unwrap();
         machine
             .get_snapshot_builder()
             .await
@@ -306,29 +387,26 @@ async fn single_node_restores_its_state_after_restart() {
         .await
         .unwrap();
 
-    for round in 0..10 {
-        let proposals = (1..=50).map(|i| {
-            let body = Bytes::from(request(round * 50 + i, 300).encode(FIRST_LEVEL).unwrap());
-            Proposal {
-                at: 1_000 + round,
-                body,
-            }
-        });
+    let mut sets = sets(300);
+    let mut installed = 0;
+    for _ in 0..10 {
+        let parts: Vec<Part> = sets.by_ref().take(50).collect();
         let mut results = raft
-            .client_write_many(proposals, WriteOption::default())
+            .client_write_many(parts, WriteOption::default())
             .await
             .unwrap();
         while let Some(result) = results.next().await {
-            let reply = result.unwrap().unwrap().response;
+            assert_eq!(result.unwrap().unwrap().response, Some(Installation::Installed));
+            installed += 1;
             assert!(
-                published.load().revision.0 >= reply.revision,
+                published.load().revision.0 >= installed,
                 "the response was sent before the state was published"
             );
-            decode_applied(&reply.applied)
-                .unwrap()
-                .expect("a node may put templates");
         }
     }
+    // A state of this size refuses some of openraft's requests for a snapshot.
+    published.request_snapshot(true);
+    raft.trigger().snapshot().await.unwrap();
     // Wait until no snapshot is due, so that none is being written when the folder is opened again.
     raft.wait(Some(Duration::from_mins(1)))
         .metrics(

@@ -15,7 +15,7 @@ use crate::config::{Entry, LeaderId, LogId, Member, Payload, TypeConfig, Vote};
 use crate::folder::DataFolder;
 use crate::log::{Log, LogError, ONE_SLED};
 use crate::machine::StateMachine;
-use crate::machine::tests::entry;
+use crate::machine::tests::entries;
 use crate::membership::identity_store;
 use crate::membership::manifest::{ClusterManifest, IdentityRecord, Incarnation, ManifestMember};
 
@@ -79,7 +79,11 @@ async fn close(log: Log) {
 /// Returns a membership entry with three voters, followed by writes. The first write initializes the cluster.
 fn written(term: u64, until: u64) -> Vec<Entry> {
     let mut entries = vec![members(term, 0)];
-    entries.extend((1..=until).map(|index| of_term(term, entry(index, 50))));
+    entries.extend(
+        self::entries(1..=until, 50)
+            .into_iter()
+            .map(|entry| of_term(term, entry)),
+    );
     entries
 }
 
@@ -181,7 +185,7 @@ async fn later_term_wins_over_longer_log() {
     let _alone = ONE_SLED.lock().await;
     let longer = Left::make(1, 3, 9, written(3, 20)).await;
     let mut later = written(3, 12);
-    later.push(of_term(5, entry(13, 50)));
+    later.push(of_term(5, entries(13..=13, 50).remove(0)));
     let later = Left::make(2, 5, 11, later).await;
     let all = vec![longer.inspect().await.unwrap(), later.inspect().await.unwrap()];
     let survivors = RecoveryCandidates::new(all).unwrap();

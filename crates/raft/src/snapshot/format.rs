@@ -35,7 +35,7 @@ use crate::formats;
 
 /// Version of this format. A new format gets the next number, and old versions stay readable. The first four fields
 /// never change, so that every program can tell another version from damage.
-pub(super) const VERSION: u16 = 1;
+pub(super) const VERSION: u16 = 2;
 
 pub(super) const MAGIC: &[u8; 8] = b"RGNTSTAT";
 /// Maximum size of the header's body in bytes: enough for a membership of thousands of nodes. Limits memory

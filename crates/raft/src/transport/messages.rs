@@ -5,8 +5,9 @@
 use openraft::raft;
 use serde::{Deserialize, Serialize};
 
-use crate::config::{self, Proposal, TypeConfig};
+use crate::config::{self, TypeConfig};
 use crate::formats::{LogId, Membership, Vote};
+use crate::parts::Part;
 
 /// Request for a vote or a pre-vote.
 #[derive(Debug, Serialize, Deserialize)]
@@ -107,7 +108,7 @@ struct Entry {
 #[derive(Debug, Serialize, Deserialize)]
 enum Payload {
     Blank,
-    Proposal(Proposal),
+    Part(Part),
     Membership(Membership),
 }
 
@@ -117,7 +118,7 @@ impl From<config::Entry> for Entry {
             id: entry.log_id.into(),
             payload: match entry.payload {
                 config::Payload::Blank => Payload::Blank,
-                config::Payload::Normal(proposal) => Payload::Proposal(proposal),
+                config::Payload::Normal(part) => Payload::Part(part),
                 config::Payload::Membership(membership) => Payload::Membership(Membership(membership)),
             },
         }
@@ -130,7 +131,7 @@ impl From<Entry> for config::Entry {
             log_id: entry.id.into(),
             payload: match entry.payload {
                 Payload::Blank => config::Payload::Blank,
-                Payload::Proposal(proposal) => config::Payload::Normal(proposal),
+                Payload::Part(part) => config::Payload::Normal(part),
                 Payload::Membership(Membership(membership)) => config::Payload::Membership(membership),
             },
         }

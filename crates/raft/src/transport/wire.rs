@@ -8,13 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use super::messages::{AppendRequest, AppendResponse, TransferRequest, VoteRequest, VoteResponse};
 use crate::codec::{self, CodecError};
-use crate::config::Reply;
 use crate::formats::{LogId, SnapshotMeta, Vote};
 use crate::membership::manifest::{ClusterManifest, IdentityReply, Incarnation};
 use crate::status::Report;
 
 /// Version of the peer protocol; the first byte of every frame.
-pub(crate) const PROTOCOL: u8 = 5;
+pub(crate) const PROTOCOL: u8 = 6;
 
 /// Purpose of a connection. Each purpose has its own connection, so that a snapshot never delays a heartbeat
 /// and a burst of proposals never delays replication.
@@ -169,16 +168,29 @@ pub(crate) enum Response {
 /// Result of a forwarded proposal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ProposeReply {
-    /// Applied by the leader.
+    /// The leader has installed its change set.
     Done(Reply),
-    /// Not appended: the node is not the leader, or is transferring its leadership.
+    /// No effect: the node is not the leader, is transferring its leadership, or has appended a void change set.
     NotLeader,
-    /// Not appended: the leader has no quorum.
+    /// No effect: the leader has no quorum.
     NoQuorum,
-    /// Not appended: too many proposals are in flight.
+    /// No effect: too many proposals are in flight.
     Busy,
     /// The outcome is unknown.
     Unknown,
+    /// No effect: the leader cannot decode the request, or cannot encode its changes at the feature level of the cluster.
+    NeedsUpgrade,
+    /// No effect: a rule has panicked in the operation with this name.
+    Panicked(String),
+}
+
+/// Result of an operation, encoded for the node that received the request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Reply {
+    /// Revision of its change set.
+    pub(crate) revision: u64,
+    /// The result, for `regent_state::decode_applied`.
+    pub(crate) applied: Bytes,
 }
 
 /// Result of a read-index round.

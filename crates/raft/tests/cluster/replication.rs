@@ -344,40 +344,19 @@ async fn cluster_time_is_consistent_and_monotonic() -> Test {
 #[tokio::test(flavor = "multi_thread")]
 async fn diverged_node_stops_serving() -> Test {
     use regent_raft::Alarm;
-    use regent_state::operation::PutTemplate;
-    use regent_state::record::{Manifest, Needs, TemplateSettings};
-    use regent_state::{Operation, Request};
-    use regent_types::TemplateName;
 
     let cluster = Cluster::start().await;
     cluster.connected().await;
     let odd = cluster.leader().await;
     cluster.nodes[&odd].corrupt().await;
     let other = cluster.follower().await;
-    // The injected fault changes the timestamp of a template. Then write past two checkpoints.
-    let put = Operation::PutTemplate(Box::new(PutTemplate {
-        name: TemplateName::new("odd")?,
-        manifest: Manifest {
-            text: "{}".to_owned().into(),
-            needs: Needs::default(),
-        },
-        cpu: 1,
-        memory: 1,
-        create_only: false,
-        if_match: None,
-        settings: TemplateSettings::default(),
-    }));
-    let request = Request {
-        operation: put,
-        ..make_user("nobody")
-    };
-    cluster.nodes[&other]
-        .propose(&request, soon())
-        .await?
-        .applied
-        .unwrap();
-    for n in 0..130 {
-        let _ = cluster.write_across_election(other, &format!("user-{n}")).await?;
+    // The tables are first compared at index 1,024.
+    for _ in 0..11 {
+        let names: Vec<String> = (0..100).map(|n| format!("user-{n}")).collect();
+        let writes = names
+            .iter()
+            .map(|name| cluster.write_across_election(other, name));
+        futures::future::try_join_all(writes).await?;
     }
     until("the node detects that it has diverged", || {
         (cluster.nodes[&odd].status().health == Health::Diverged).then_some(())

@@ -235,6 +235,7 @@ impl From<ProposeError> for ApiError {
             ProposeError::Busy => Self::busy(text, RETRY_AFTER_BUSY),
             ProposeError::TooLarge { .. } => Self::new(Code::TooLarge, text),
             ProposeError::NeedsUpgrade => Self::new(Code::WrongState, text),
+            ProposeError::Panicked(_) => Self::new(Code::Internal, text),
             ProposeError::OutcomeUnknown => Self::new(
                 Code::OutcomeUnknown,
                 "the write was sent to the leader, but its outcome is unknown: it may or may not have been executed; retry it \

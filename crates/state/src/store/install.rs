@@ -15,6 +15,7 @@ use super::events::{EVENT_RETENTION_MS, MAX_EVENT_BYTES, MAX_EVENTS};
 use super::share::{share_session, share_with_current};
 use super::tables::AnyRecord;
 use crate::event::{Event, EventId};
+use crate::faults::{self, Fault};
 use crate::level::check_level;
 use crate::outcome::{Applied, Outcome};
 use crate::state::State;
@@ -41,7 +42,7 @@ impl State {
     /// be installed.
     pub fn install(&mut self, changes: &[u8]) -> Result<Installation, CodecError> {
         let set: ChangeSet = codec::decode(changes)?;
-        if set.parent != self.digest {
+        if set.parent != self.digest && !faults::seeded(Fault::ParentUnchecked) {
             return Ok(Installation::Void);
         }
 

@@ -33,8 +33,10 @@ fn entries_keep_their_bytes() {
         log_id: id(index),
         payload,
     };
-    let proposal = Proposal {
-        at: 77,
+    let part = Part {
+        set: 77,
+        number: 3,
+        count: 4,
         body: "ab".into(),
     };
     let request = raft::AppendEntriesRequest {
@@ -42,7 +44,7 @@ fn entries_keep_their_bytes() {
         prev_log_id: Some(id(9)),
         entries: vec![
             entry(10, config::Payload::Blank),
-            entry(11, config::Payload::Normal(proposal)),
+            entry(11, config::Payload::Normal(part)),
             entry(12, config::Payload::Membership(membership())),
         ],
         leader_commit: Some(id(8)),
@@ -50,7 +52,7 @@ fn entries_keep_their_bytes() {
     let entries = [
         &[3][..],
         &[5, 3, 10, 0],
-        &[5, 3, 11, 1, 77, 2, b'a', b'b'],
+        &[5, 3, 11, 1, 77, 3, 4, 2, b'a', b'b'],
         &[5, 3, 12, 2],
         MEMBERSHIP,
     ]

@@ -1,0 +1,307 @@
+//! The leader's half of a write: evaluates requests, and appends their change sets to the log.
+//!
+//! Only the leader runs rules. It runs them on a [`Draft`]: a private copy of its state that also has the changes of all sets that
+//! are still in flight. So it can evaluate the next request without waiting for the last one.
+//!
+//! The draft is a guess that these sets will be installed. If openraft refuses one, the later ones have an unknown parent, and are
+//! void on every node. Their requests are answered like those that were never appended, so their nodes propose them again.
+//!
+//! The draft is replaced after such a refusal, after a failed evaluation, and when it has grown. The leader then waits until no
+//! set is in flight, and copies its state again. Safety does not depend on that moment: a wrong draft gives only void sets.
+//!
+//! Invariants:
+//! - Only the leadership that evaluated a set appends it. An equal parent is not enough, because renewals of leases are not in
+//!   the log: another leader may have renewed a lease without changing the state.
+//! - No result leaves this module before its set is installed. That includes rejections, which may rest on other sets in flight.
+
+use std::collections::VecDeque;
+use std::pin::pin;
+
+use futures::{Stream, StreamExt};
+use openraft::error::ClientWriteError;
+use openraft::raft::{WriteOption, WriteResponse};
+use regent_state::faults::{self, Fault};
+use regent_state::{Draft, Evaluation, EvaluationError, Installation, Leadership, Meta, Request};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::{MAX_BATCH, PendingProposal, Proposals};
+use crate::config::{LeaderId, TypeConfig};
+use crate::context::NodeContext;
+use crate::gather::gather;
+use crate::health::failure_detector::LeaderState;
+use crate::machine::Raft;
+use crate::parts::{self, Part};
+use crate::timing::HEARTBEAT_INTERVAL;
+use crate::transport::wire::{ProposeReply, Reply};
+
+/// Bytes of change sets after which a draft is replaced. The draft and the state each build their own copy of what changes, so an
+/// old draft would double the memory of the leader.
+const MAX_DRAFT_BYTES: usize = 512 * 1024;
+
+/// Answers the proposals of the queue until it is closed.
+pub(super) async fn run(proposals: &Proposals, mut queue: mpsc::Receiver<PendingProposal>) {
+    let context = &proposals.context;
+    let mut leadership = context.leadership.subscribe();
+    let mut pipeline: Option<Pipeline> = None;
+    let mut gathered = Vec::with_capacity(MAX_BATCH);
+    let mut waiting = VecDeque::new();
+    loop {
+        if waiting.is_empty() {
+            tokio::select! {
+                biased;
+                count = gather(&mut queue, &mut gathered, MAX_BATCH) => if count == 0 { return },
+                // A former leader gets no more proposals, and must not keep its draft.
+                _ = leadership.changed() => {}
+            }
+            waiting.extend(gathered.drain(..));
+        }
+        let own = leadership.borrow_and_update().own;
+        if pipeline.as_ref().map(|pipeline| pipeline.leadership) != own {
+            pipeline = own.map(Pipeline::new);
+        }
+        waiting.retain(PendingProposal::is_awaited);
+        if waiting.is_empty() {
+            continue;
+        }
+
+        let (Some(pipeline), Some(raft)) = (&mut pipeline, context.raft.get()) else {
+            refuse(&mut waiting, &ProposeReply::NotLeader);
+            continue;
+        };
+        if context.leader_state() != LeaderState::Leading {
+            refuse(&mut waiting, &ProposeReply::NoQuorum);
+            continue;
+        }
+        let Some(draft) = pipeline.take_draft(context).await else {
+            continue;
+        };
+        let meta = Meta {
+            leadership: pipeline.leadership,
+            at: proposals.clock.stamp(),
+        };
+        let batch = pipeline.evaluate(draft, &meta, &mut waiting);
+        pipeline.append(context, raft, batch).await;
+    }
+}
+
+fn refuse(waiting: &mut VecDeque<PendingProposal>, reply: &ProposeReply) {
+    for pending in waiting.drain(..) {
+        pending.answer(reply.clone());
+    }
+}
+
+/// The draft of one leadership, and its sets in flight.
+struct Pipeline {
+    leadership: Leadership,
+    /// `None` if a new one is needed.
+    draft: Option<Draft>,
+    /// Size of the sets that were evaluated on the draft.
+    draft_bytes: usize,
+    /// One task per batch. It answers the proposals, and returns true if all their sets were installed.
+    in_flight: JoinSet<bool>,
+}
+
+/// Change sets that are appended with one call.
+#[derive(Default)]
+struct Batch {
+    parts: Vec<Part>,
+    proposals: Vec<EvaluatedProposal>,
+}
+
+struct EvaluatedProposal {
+    pending: PendingProposal,
+    /// Number of entries of its set.
+    parts: usize,
+    /// The answer, if the set is installed.
+    reply: Reply,
+}
+
+impl Pipeline {
+    fn new(leadership: Leadership) -> Self {
+        Self {
+            leadership,
+            draft: None,
+            draft_bytes: 0,
+            in_flight: JoinSet::new(),
+        }
+    }
+
+    /// Returns the draft, or a new one. That needs an empty pipeline; until then, this waits a little and returns `None`, so that the
+    /// caller notices if the quorum is lost.
+    async fn take_draft(&mut self, context: &NodeContext) -> Option<Draft> {
+        while let Some(is_installed) = self.in_flight.try_join_next() {
+            if !is_installed.unwrap_or(false) {
+                self.draft = None;
+            }
+        }
+        if let Some(draft) = self.draft.take() {
+            return Some(draft);
+        }
+        if !self.in_flight.is_empty() {
+            let _ = timeout(HEARTBEAT_INTERVAL, self.in_flight.join_next()).await;
+            return None;
+        }
+        self.draft_bytes = 0;
+        // The state is published before a write is answered, and a leadership begins after its first entry is applied. So this
+        // state has all sets of the log.
+        Some(Draft::of(&context.published.load().state))
+    }
+
+    /// Evaluates the waiting proposals in order, until the draft must be replaced.
+    fn evaluate(&mut self, mut draft: Draft, meta: &Meta, waiting: &mut VecDeque<PendingProposal>) -> Batch {
+        let mut batch = Batch::default();
+        while let Some(pending) = waiting.pop_front() {
+            let Ok(request) = Request::decode(&pending.body) else {
+                tracing::warn!("failed to decode a forwarded request; its node may run a newer version");
+                pending.answer(ProposeReply::NeedsUpgrade);
+                continue;
+            };
+            let evaluation;
+            (draft, evaluation) = match draft.evaluate(meta, &request) {
+                Ok(evaluated) => evaluated,
+                Err(error) => {
+                    pending.answer(match error {
+                        EvaluationError::NeedsUpgrade => ProposeReply::NeedsUpgrade,
+                        EvaluationError::Panicked(operation) => ProposeReply::Panicked(operation),
+                    });
+                    return batch;
+                }
+            };
+            self.draft_bytes += evaluation.changes.len();
+            batch.add(pending, draft.state().digest(), evaluation);
+            if self.draft_bytes >= MAX_DRAFT_BYTES {
+                return batch;
+            }
+        }
+        self.draft = Some(draft);
+        batch
+    }
+
+    /// Passes a batch to openraft, and does not wait for its results.
+    async fn append(&mut self, context: &NodeContext, raft: &Raft, batch: Batch) {
+        if batch.proposals.is_empty() {
+            return;
+        }
+        let leader = LeaderId {
+            term: self.leadership.term,
+            node_id: self.leadership.node.0,
+        };
+        let option = WriteOption::expect_leader(leader);
+        #[cfg(feature = "testing")]
+        let option = context
+            .disturbances
+            .before_append(self.draft.as_ref(), option)
+            .await;
+        #[cfg(not(feature = "testing"))]
+        let _ = context;
+
+        if let Ok(results) = raft.client_write_many(batch.parts, option).await {
+            self.in_flight.spawn(answer(results, batch.proposals));
+            return;
+        }
+        // openraft has shut down, and has accepted nothing.
+        self.draft = None;
+        for proposal in batch.proposals {
+            proposal.pending.answer(ProposeReply::NotLeader);
+        }
+    }
+}
+
+impl Drop for Pipeline {
+    /// The sets of a former leader can still be installed, and their callers wait for that.
+    fn drop(&mut self) {
+        self.in_flight.detach_all();
+    }
+}
+
+impl Batch {
+    fn add(&mut self, mut pending: PendingProposal, hash: u64, evaluation: Evaluation) {
+        let reply = Reply {
+            revision: evaluation.revision.0,
+            applied: evaluation.encoded_result.into(),
+        };
+        if faults::seeded(Fault::EarlyRefusal) && evaluation.applied.is_err() {
+            let caller = std::mem::replace(&mut pending.reply, tokio::sync::oneshot::channel().0);
+            let _ = caller.send(ProposeReply::Done(reply.clone()));
+        }
+        let before = self.parts.len();
+        self.parts.extend(parts::split(hash, evaluation.changes.into()));
+        self.proposals.push(EvaluatedProposal {
+            pending,
+            parts: self.parts.len() - before,
+            reply,
+        });
+    }
+}
+
+/// Answers the proposals of a batch in order. `results` has one item per entry. Returns true if all sets were installed.
+async fn answer<E>(
+    results: impl Stream<Item = Result<Result<WriteResponse<TypeConfig>, ClientWriteError<TypeConfig>>, E>>,
+    proposals: Vec<EvaluatedProposal>,
+) -> bool {
+    // The stream ends early if openraft shuts down, and panics if it is polled again after that.
+    let mut results = pin!(results.fuse());
+    let mut are_installed = true;
+    for proposal in proposals {
+        // A set takes effect with its last part, so only that result counts.
+        let mut last = None;
+        for _ in 0..proposal.parts {
+            last = results.next().await;
+        }
+        let reply = match last {
+            Some(Ok(Ok(written))) => match written.response {
+                Some(Installation::Installed) => ProposeReply::Done(proposal.reply),
+                Some(Installation::Void) | None => ProposeReply::NotLeader,
+            },
+            Some(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => ProposeReply::NotLeader,
+            // Another leader discarded the entry here, but may get it from another node. Or openraft has shut down.
+            Some(Ok(Err(_)) | Err(_)) | None => ProposeReply::Unknown,
+        };
+        are_installed &= matches!(reply, ProposeReply::Done(_));
+        proposal.pending.answer(reply);
+    }
+    are_installed
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use bytes::Bytes;
+    use futures::stream;
+    use tokio::sync::{Semaphore, oneshot};
+    use tokio::time::Instant;
+
+    use super::*;
+
+    /// A node that stopped with a batch in flight polled openraft's stream after its end, which panics.
+    #[tokio::test]
+    async fn proposals_without_result_have_an_unknown_outcome() {
+        let one_failure = stream::unfold(0, |n| async move { (n == 0).then_some((Err(()), 1)) });
+        let permits = Arc::new(Semaphore::new(3));
+        let (mut proposals, mut responses) = (Vec::new(), Vec::new());
+        for _ in 0..3 {
+            let (reply, response) = oneshot::channel();
+            proposals.push(EvaluatedProposal {
+                pending: PendingProposal {
+                    body: Bytes::new(),
+                    deadline: Instant::now(),
+                    reply,
+                    _permit: permits.clone().try_acquire_owned().unwrap(),
+                },
+                parts: 2,
+                reply: Reply {
+                    revision: 1,
+                    applied: Bytes::new(),
+                },
+            });
+            responses.push(response);
+        }
+        assert!(!answer(one_failure, proposals).await);
+        for response in responses {
+            assert!(matches!(response.await, Ok(ProposeReply::Unknown)));
+        }
+    }
+}
