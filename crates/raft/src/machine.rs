@@ -48,7 +48,7 @@ const APPLY_BATCH: usize = 256;
 pub struct View {
     /// The replicated state.
     pub state: State,
-    /// Revision of the state. Entries without a change set have none.
+    /// Revision of the last installed change set; zero before the first.
     pub revision: Revision,
     /// Index of the last applied entry; zero before the first.
     pub applied_index: u64,

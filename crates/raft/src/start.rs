@@ -59,6 +59,7 @@ async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Node, 
 
     let log = options.storage.clone().open_log(&options.data).await?;
     let record = load_or_create_record(&log, &options).await?;
+    let diverged_at = identity_store::diverged_at(&log)?;
     let (machine, published) = StateMachine::open(&options.data, &log).await?;
     let member_table = MemberTable::new(published.clone());
     let listener = listen(&options).await.map_err(StartError::Listen)?;
@@ -87,7 +88,7 @@ async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Node, 
         published,
         heartbeats: Heartbeats::default(),
         leadership: watch::Sender::new(LeadershipView::default()),
-        halt: watch::Sender::new(None),
+        halt: watch::Sender::new(diverged_at.map(Halt::Diverged)),
         quorum_lost_since: Mutex::new(None),
         leader_lost_since: Mutex::new(None),
         #[cfg(feature = "testing")]
@@ -98,11 +99,16 @@ async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Node, 
     let clock = Arc::new(ClusterClock::new(context.clone()));
     let (proposals, proposal_queues) = Proposals::new(context.clone(), clock.clone());
     let (reads, read_queue) = Reads::new(context.clone());
+    let identity_store = Arc::new(IdentityStore::new(identity.clone(), log.clone()));
     let parts = Arc::new(NodeParts {
         proposals: Arc::new(proposals),
         reads: Arc::new(reads),
-        monitor: Arc::new(Monitor::new(context.clone(), clock.clone())),
-        identity_store: Arc::new(IdentityStore::new(identity.clone(), log.clone())),
+        monitor: Arc::new(Monitor::new(
+            context.clone(),
+            clock.clone(),
+            identity_store.clone(),
+        )),
+        identity_store,
         service,
         clock,
         context,
@@ -215,7 +221,7 @@ async fn start_raft(
     let initialized = raft.is_initialized().await.map_err(|error| error.to_string())?;
     let tasks = &context.tasks;
     tasks.spawn(elections::run(context.clone(), raft.clone()).boxed());
-    tasks.spawn(schedule::run(context.clone(), raft.clone()).boxed());
+    tasks.spawn(schedule::run(context.clone(), raft.clone(), snapshots.every_bytes).boxed());
     if context.identity.is_bootstrap_node() && !initialized {
         bootstrap::distribute_manifest(context, &manifest).await;
         bootstrap::wait_for_connections(context).await;

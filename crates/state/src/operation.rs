@@ -1,4 +1,4 @@
-//! Operations: the content of log entries, with the handler of each.
+//! Operations: the requests that nodes send to the leader, with the handler of each.
 //!
 //! The encoding is positional, so variants are only appended. A new variant or argument needs a feature level (`level`).
 
@@ -56,10 +56,10 @@ pub use crate::templates::PutTemplate;
 pub use crate::tokens::CreateToken;
 pub use crate::users::CreateUser;
 
-/// The content of a log entry: an operation and its caller.
+/// An operation and its caller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
-    /// Permissions are checked when the entry is applied, so a revoked token cannot change anything.
+    /// Permissions are checked when the operation is evaluated, so a revoked token cannot change anything.
     pub caller: Caller,
     /// Makes retries safe: the operation is applied once per key.
     pub idempotency: Option<Idempotency>,

@@ -1,4 +1,4 @@
-//! Results of operations. They are replicated: every node computes the same result.
+//! Results of operations. The leader sends them to the node of the request, and they are stored for idempotency keys.
 
 use std::sync::Arc;
 

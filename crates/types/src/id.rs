@@ -1,5 +1,7 @@
 //! Identifiers. Each kind has its own type, so that the compiler rejects a session name in place of an agent id. A
 //! value is validated when it is created, so code that receives one need not check it again.
+//!
+//! Nodes validate stored ids, too. So an id that an older version would reject needs a [feature level](crate::level).
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -331,7 +333,7 @@ number_id!(
     HomeId
 );
 number_id!(
-    /// Position of a change in the Raft log. Revisions only increase, also across restores, and stay below 2^53, so
+    /// Number of a change of the cluster's state. Revisions only increase, also across restores, and stay below 2^53, so
     /// that JavaScript can represent them.
     Revision
 );
@@ -409,7 +411,8 @@ impl HomeName {
     /// Returns the name that the cluster gives to a home. `base` is a name of a session, template or home.
     pub fn generated(base: &str, id: HomeId) -> Self {
         let base = base.split_once('~').map_or(base, |(base, _)| base);
-        Self(format!("{base}~{id}").into())
+        // No node could decode a record with an invalid name.
+        Self::new(format!("{base}~{id}")).expect("those names are valid as names of homes")
     }
 
     /// Returns the id in a name that the cluster has chosen.

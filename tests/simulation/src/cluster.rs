@@ -96,6 +96,7 @@ impl Cluster {
             snapshots: SnapshotPolicy {
                 every,
                 keep: rng.random_range(0..=every),
+                every_bytes: every * 1_000,
             },
             has_short_heartbeats: true,
             failures: Vec::new(),

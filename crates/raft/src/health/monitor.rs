@@ -18,6 +18,7 @@ use super::digest::DigestComparison;
 use super::failure_detector::LeaderState;
 use super::leadership_transfer::transfer;
 use crate::context::{Halt, NodeContext};
+use crate::membership::identity_store::IdentityStore;
 use crate::status::{Alarm, ClusterStatus, Health, MemberStatus, Report, Role};
 use crate::time::cluster_clock::ClusterClock;
 use crate::time::system;
@@ -33,6 +34,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Monitor {
     context: Arc<NodeContext>,
     clock: Arc<ClusterClock>,
+    identity_store: Arc<IdentityStore>,
     /// Latest report of each other member.
     reports: Mutex<BTreeMap<NodeId, Report>>,
     /// Current differences between the members' states.
@@ -42,10 +44,15 @@ pub(crate) struct Monitor {
 }
 
 impl Monitor {
-    pub(crate) fn new(context: Arc<NodeContext>, clock: Arc<ClusterClock>) -> Self {
+    pub(crate) fn new(
+        context: Arc<NodeContext>,
+        clock: Arc<ClusterClock>,
+        identity_store: Arc<IdentityStore>,
+    ) -> Self {
         Self {
             context,
             clock,
+            identity_store,
             reports: Mutex::default(),
             digest_alarms: Mutex::default(),
             waiting_for: Mutex::new("the other members".to_owned()),
@@ -149,8 +156,7 @@ impl Monitor {
         if let Alarm::Diverged { node, index } = found
             && node == self.context.node
         {
-            let context = self.context.clone();
-            tokio::spawn(async move { stop_diverged_node(&context, index).await });
+            tokio::spawn(stop_diverged_node(self.clone(), index));
         }
     }
 
@@ -325,7 +331,9 @@ pub(crate) async fn exchange_reports(monitor: Arc<Monitor>, id: NodeId) {
 }
 
 /// Stops serving requests, because the state of this node is wrong. First transfers the leadership.
-async fn stop_diverged_node(context: &NodeContext, index: u64) {
+async fn stop_diverged_node(monitor: Arc<Monitor>, index: u64) {
+    let context = &monitor.context;
+    monitor.identity_store.mark_diverged(index).await;
     let _ = transfer(context, None, Instant::now() + TRANSFER_TIMEOUT).await;
     context.halt(Halt::Diverged(index));
 }

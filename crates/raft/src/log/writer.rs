@@ -27,6 +27,9 @@ use crate::formats;
 /// Maximum writes per sync. Their bytes are limited by the size of the queue. This limit bounds the time
 /// until the first write of a batch is confirmed.
 const MAX_BATCH: usize = 1_024;
+/// Bytes of entries that are timed as one sync. The engine syncs about this often, so a large change set must not count as one
+/// sync that hangs.
+const MAX_APPEND_BYTES: usize = 192 * 1024;
 /// Maximum records purged between two batches of writes. Purging all entries covered by a snapshot at once
 /// would block the log for too long.
 const PURGE_STEP: usize = 256;
@@ -261,6 +264,7 @@ fn note_committed(core: &LogCore, state: &mut EngineState) -> Result<(), LogErro
 struct AppendBatch {
     first: u64,
     records: Vec<Vec<u8>>,
+    bytes: usize,
 }
 
 impl AppendBatch {
@@ -268,14 +272,16 @@ impl AppendBatch {
         if self.records.is_empty() {
             self.first = entry.log_id.index;
         }
-        self.records.push(record::encode_entry(entry));
+        let record = record::encode_entry(entry);
+        self.bytes += record.len();
+        self.records.push(record);
     }
 
     fn store(&mut self, core: &LogCore) -> Result<(), LogError> {
         if self.records.is_empty() {
             return Ok(());
         }
-        let bytes: usize = self.records.iter().map(Vec::len).sum();
+        let bytes = std::mem::take(&mut self.bytes);
         metrics::counter!("regent_log_appended_entries_total").increment(self.records.len() as u64);
         metrics::counter!("regent_log_appended_bytes_total").increment(bytes as u64);
         let stored = core.engine.append(self.first, &self.records);
@@ -293,6 +299,11 @@ fn write_one(
     let engine = &core.engine;
     if let WriteRequest::Append { entries, .. } = request {
         for entry in entries {
+            if appends.bytes >= MAX_APPEND_BYTES {
+                appends.store(core)?;
+                core.progress.complete_sync();
+                core.progress.start_sync();
+            }
             appends.push(entry);
             state.last = Some(entry.log_id);
         }

@@ -364,6 +364,7 @@ async fn start(log: Log, machine: StateMachine) -> Raft {
     let policy = SnapshotPolicy {
         every: EVERY,
         keep: 20,
+        ..SnapshotPolicy::default()
     };
     let config = raft_config("test", &Timing::default(), &policy).unwrap();
     Raft::new(1, Arc::new(config), NoNetwork, log, machine)

@@ -22,6 +22,8 @@ use crate::log::{Log, LogError};
 const IDENTITY: &str = "identity";
 /// Name of the metadata that marks a log as older than its node's acknowledgements.
 const ROLLED_BACK: &str = "rolled-back";
+/// Name of the metadata with the log index at which the state has differed from the majority's.
+const DIVERGED: &str = "diverged";
 
 /// Reads the identity record of a data folder, or returns `None` if the folder is new.
 pub(crate) fn load(log: &Log, data: &Path) -> Result<Option<IdentityRecord>, LogError> {
@@ -63,6 +65,12 @@ pub(crate) fn load_for(log: &Log, data: &Path, node: NodeId) -> Result<Option<Id
         return Err(StartError::RolledBack(node));
     }
     Ok(Some(record))
+}
+
+/// Returns the log index of [`IdentityStore::mark_diverged`].
+pub(crate) fn diverged_at(log: &Log) -> Result<Option<u64>, LogError> {
+    let mark = log.get_metadata(DIVERGED)?;
+    Ok(mark.map(|bytes| bytes.first_chunk().copied().map_or(0, u64::from_le_bytes)))
 }
 
 /// Stores the identity record. It is durable when this returns.
@@ -107,6 +115,17 @@ impl IdentityStore {
             && let Err(error) = log.put_metadata(ROLLED_BACK, &[1]).await
         {
             tracing::error!(%error, "failed to mark the data folder as outdated; do not start this node again");
+        }
+    }
+
+    /// Marks the data folder durably, so that its node stays out of service after a restart. Its snapshots may have the wrong
+    /// records, and the next comparison of the tables can be days away.
+    pub(crate) async fn mark_diverged(&self, index: u64) {
+        let log = self.log.lock().clone();
+        if let Some(log) = log
+            && let Err(error) = log.put_metadata(DIVERGED, &index.to_le_bytes()).await
+        {
+            tracing::error!(%error, "failed to mark the data folder as diverged; do not start this node again");
         }
     }
 

@@ -151,6 +151,7 @@ impl Pipeline {
 
     /// Evaluates the waiting proposals in order, until the draft must be replaced.
     fn evaluate(&mut self, mut draft: Draft, meta: &Meta, waiting: &mut VecDeque<PendingProposal>) -> Batch {
+        let level = draft.state().feature_level();
         let mut batch = Batch::default();
         while let Some(pending) = waiting.pop_front() {
             let Ok(request) = Request::decode(&pending.body) else {
@@ -171,7 +172,8 @@ impl Pipeline {
             };
             self.draft_bytes += evaluation.changes.len();
             batch.add(pending, draft.state().digest(), evaluation);
-            if self.draft_bytes >= MAX_DRAFT_BYTES {
+            // Nothing is encoded at a new level before that is committed: an older version could not even skip such a set.
+            if self.draft_bytes >= MAX_DRAFT_BYTES || draft.state().feature_level() != level {
                 return batch;
             }
         }

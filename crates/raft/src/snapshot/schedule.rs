@@ -5,7 +5,7 @@
 //! entries may remain, and applying them can take longer than reading the snapshot. Therefore one more is taken when the
 //! load ends, and when the node stops.
 //!
-//! Entries differ in size by a factor of thousands, so the log is also limited by bytes ([`PURGE_INTERVAL_BYTES`]).
+//! Entries differ in size by a factor of thousands, so the log is also limited by bytes ([`SnapshotPolicy::every_bytes`](crate::SnapshotPolicy::every_bytes)).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,16 +30,13 @@ const BYTES_PER_ENTRY: u64 = 512;
 const WORTHWHILE_PART: u64 = 10;
 /// Pause after a snapshot, as a multiple of the time that it took. Limits the cost to a tenth of a processor.
 const PAUSE_FACTOR: u32 = 10;
-/// After each this many bytes of entries, a snapshot is taken, and the log is purged up to the previous such snapshot. So the log
-/// has at most about twice this size, and an older snapshot can still replace a damaged one.
-const PURGE_INTERVAL_BYTES: u64 = 128 << 20;
 /// Interval of repeating a request for a snapshot.
 const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time for the snapshot of a node that is stopping.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Takes snapshots when the load has ended or the log is large, until the node stops.
-pub(crate) async fn run(context: Arc<NodeContext>, raft: Raft) {
+pub(crate) async fn run(context: Arc<NodeContext>, raft: Raft, every_bytes: u64) {
     let mut tick = interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut applied = 0;
@@ -53,7 +50,7 @@ pub(crate) async fn run(context: Arc<NodeContext>, raft: Raft) {
             _ = tick.tick() => {}
             () = context.stop.cancelled() => return,
         }
-        if context.published.applied_bytes() - last_purge.applied_bytes >= PURGE_INTERVAL_BYTES {
+        if context.published.applied_bytes() - last_purge.applied_bytes >= every_bytes {
             tokio::select! {
                 mark = purge(&context, &raft, last_purge) => last_purge = mark,
                 () = context.stop.cancelled() => return,

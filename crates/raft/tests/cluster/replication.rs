@@ -173,7 +173,12 @@ async fn cluster_survives_restart_of_all_nodes() -> Test {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lagging_node_receives_snapshot() -> Test {
-    let mut cluster = Cluster::start_with(SnapshotPolicy { every: 20, keep: 2 }).await;
+    let mut cluster = Cluster::start_with(SnapshotPolicy {
+        every: 20,
+        keep: 2,
+        ..SnapshotPolicy::default()
+    })
+    .await;
     let lagging = cluster.follower().await;
     cluster.stop_node(lagging).await;
     let leader = cluster.leader().await;
@@ -339,13 +344,38 @@ async fn cluster_time_is_consistent_and_monotonic() -> Test {
     Ok(())
 }
 
+/// The later batches were evaluated on top of the refused one.
+#[cfg(feature = "testing")]
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_around_a_refused_batch_take_effect_once() -> Test {
+    let cluster = Cluster::start().await;
+    let leader = cluster.leader().await;
+    let before = cluster.write(leader, "first").await?.revision;
+    cluster.nodes[&leader].disturb(regent_raft::Disturbance {
+        stall: std::time::Duration::from_millis(50),
+        is_refused: true,
+    });
+    // More than one batch. A second evaluation after an installed first one would find its user.
+    let names: Vec<String> = (0..600).map(|n| format!("user-{n}")).collect();
+    let writes = names.iter().map(|name| cluster.write(leader, name));
+    let mut revisions = Vec::new();
+    for proposed in futures::future::try_join_all(writes).await? {
+        proposed.applied?;
+        revisions.push(proposed.revision.0 - before.0);
+    }
+    revisions.sort_unstable();
+    assert_eq!(revisions, (1..=600).collect::<Vec<_>>());
+    assert!(cluster.converge().await.is_superset(&names.into_iter().collect()));
+    Ok(())
+}
+
 /// A node whose state diverged must neither serve requests nor lead.
 #[cfg(feature = "testing")]
 #[tokio::test(flavor = "multi_thread")]
 async fn diverged_node_stops_serving() -> Test {
     use regent_raft::Alarm;
 
-    let cluster = Cluster::start().await;
+    let mut cluster = Cluster::start().await;
     cluster.connected().await;
     let odd = cluster.leader().await;
     cluster.nodes[&odd].corrupt().await;
@@ -398,6 +428,11 @@ async fn diverged_node_stops_serving() -> Test {
         .applied
         .unwrap();
     assert_eq!(cluster.nodes[&other].status().health, Health::Serving);
+
+    // Its snapshot has the wrong record, and no comparison is due.
+    cluster.stop_node(odd).await;
+    cluster.start_node(odd).await;
+    assert_eq!(cluster.nodes[&odd].status().health, Health::Diverged);
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use regent_harness::until;
 use regent_raft::SnapshotPolicy;
 use regent_state::Operation;
 
-use crate::support::{Cluster, Test, make_user, soon};
+use crate::support::{Cluster, Test, make_user, soon, start};
 
 /// Maximum attempts to create a situation in which a node needs a snapshot. openraft decides when the leader
 /// purges its log.
@@ -41,9 +41,52 @@ async fn few_large_entries_cause_a_snapshot() {
     until("a snapshot", || cluster.snapshots(leader).pop()).await;
 }
 
+/// By their number alone, the log would keep all these entries.
+#[tokio::test(flavor = "multi_thread")]
+async fn large_entries_are_purged_by_their_size() -> Test {
+    let policy = SnapshotPolicy {
+        every_bytes: 10_000,
+        ..SnapshotPolicy::default()
+    };
+    let mut cluster = Cluster::start_with(policy).await;
+    let absent = cluster.follower().await;
+    cluster.stop_node(absent).await;
+    let leader = cluster.leader().await;
+    // The third snapshot shows that the purge after the second one was requested.
+    for round in 0..3 {
+        let before = cluster.snapshots(leader);
+        let mut request = make_user(&format!("large{round}"));
+        if let Operation::CreateUser(user) = &mut request.operation {
+            user.password_hash = Some("x".repeat(10_000));
+        }
+        cluster.nodes[&leader].propose(&request, soon()).await?.applied?;
+        until("a snapshot", || {
+            let mut now = cluster.snapshots(leader).into_iter();
+            now.find(|snapshot| !before.contains(snapshot))
+        })
+        .await;
+    }
+
+    // With the default policy, the node takes no snapshot itself.
+    let mut options = cluster.options(absent);
+    options.snapshots = SnapshotPolicy::default();
+    cluster.nodes.insert(absent, start(options).await?);
+    cluster.converge().await;
+    assert!(
+        !cluster.snapshots(absent).is_empty(),
+        "the leader still had all entries"
+    );
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_snapshot_falls_back_to_older_one_and_log() -> Test {
-    let mut cluster = Cluster::start_with(SnapshotPolicy { every: 30, keep: 60 }).await;
+    let mut cluster = Cluster::start_with(SnapshotPolicy {
+        every: 30,
+        keep: 60,
+        ..SnapshotPolicy::default()
+    })
+    .await;
     let victim = cluster.follower().await;
     cluster.write_many("first", 70).await;
     until("the follower has two snapshots", || {
@@ -65,7 +108,12 @@ async fn damaged_snapshot_falls_back_to_older_one_and_log() -> Test {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leader_replaces_damaged_snapshot_before_sending() -> Test {
-    let mut cluster = Cluster::start_with(SnapshotPolicy { every: 30, keep: 5 }).await;
+    let mut cluster = Cluster::start_with(SnapshotPolicy {
+        every: 30,
+        keep: 5,
+        ..SnapshotPolicy::default()
+    })
+    .await;
     let lagging = cluster.follower().await;
     let mut written = 0;
     for attempt in 0.. {
@@ -96,7 +144,12 @@ async fn node_without_usable_snapshot_needs_one_from_a_peer() -> Test {
 
     use crate::support::start;
 
-    let mut cluster = Cluster::start_with(SnapshotPolicy { every: 30, keep: 5 }).await;
+    let mut cluster = Cluster::start_with(SnapshotPolicy {
+        every: 30,
+        keep: 5,
+        ..SnapshotPolicy::default()
+    })
+    .await;
     let victim = cluster.follower().await;
     let mut written = 0;
     for attempt in 0.. {

@@ -175,7 +175,7 @@ pub enum Writers {
 /// Manifest of a template or session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// JSON text for the API and for agents. `apply` never parses it, because two versions could read it differently.
+    /// JSON text for the API and for agents. Rules never parse it, because they run one at a time.
     pub text: ArcStr,
     /// Parts of the text on which placement depends.
     pub needs: Needs,

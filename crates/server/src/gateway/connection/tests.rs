@@ -81,7 +81,6 @@ impl World {
     }
 
     fn apply(&mut self, caller: Caller, operation: Operation) -> Result<Outcome, Rejection> {
-        let _revision = Revision(self.state.revision().0 + 1);
         let meta = Meta {
             leadership: LEADERSHIP,
             at: self.now,
