@@ -15,8 +15,8 @@ use anyhow::Context as _;
 use futures::StreamExt as _;
 use regent_client::{Client, Consistency};
 use regent_server::recovery::{
-    self, BackupInfo, FirstMember, OfflineError, Position, RecoveryCandidate, RecoveryCandidates,
-    RecoveryKey, RestoreOptions, RestoredCluster, encryption,
+    self, FirstMember, OfflineError, Position, RecoveryCandidate, RecoveryCandidates, RecoveryKey,
+    RestoreOptions, RestoredCluster, Summary, encryption,
 };
 use regent_types::{NodeId, Revision, Time};
 use serde::Serialize;
@@ -469,7 +469,7 @@ fn print_new_cluster(
         ),
         (false, None) => "all API tokens are revoked; log in as administrator with `regent login`".to_owned(),
     })?;
-    if let Some(until) = founded.no_lease_before {
+    if let Some(until) = founded.content.no_lease_before {
         output::line(format!(
             "the cluster grants no leases and accepts no agents before {}, because holders may still act under leases of \
              the old cluster; `regent cluster unfreeze` ends that wait",
@@ -497,7 +497,7 @@ fn print(
     }
 }
 
-fn describe(info: &BackupInfo) -> String {
+fn describe(info: &Summary) -> String {
     format!(
         "cluster {} at revision {}, {}: {}",
         or_dash(info.cluster.as_ref()),
@@ -507,8 +507,8 @@ fn describe(info: &BackupInfo) -> String {
     )
 }
 
-fn counts(info: &BackupInfo) -> String {
-    let BackupInfo {
+fn counts(info: &Summary) -> String {
+    let Summary {
         sessions,
         agents,
         users,
@@ -546,7 +546,7 @@ struct ContentRecord {
 }
 
 impl ContentRecord {
-    fn new(info: &BackupInfo) -> Self {
+    fn new(info: &Summary) -> Self {
         Self {
             cluster_id: info.cluster.as_ref().map(ToString::to_string),
             revision: info.revision,
@@ -575,7 +575,7 @@ impl NewClusterRecord {
             cluster_id: founded.cluster.to_string(),
             former_cluster_id: founded.former.to_string(),
             revision: founded.revision,
-            no_lease_before: founded.no_lease_before.map(Time),
+            no_lease_before: founded.content.no_lease_before.map(Time),
             content: ContentRecord::new(&founded.content),
         }
     }

@@ -6,8 +6,8 @@
 use std::io::{self, BufReader, Read, Write};
 use std::path::Path;
 
-use regent_state::State;
-use regent_types::{ClusterId, Revision};
+use regent_state::{State, Summary};
+use regent_types::Revision;
 
 use crate::config::{SnapshotMeta, StoredMembership};
 use crate::machine::View;
@@ -20,23 +20,6 @@ const BUFFER: usize = 1024 * 1024;
 pub struct Backup {
     pub(crate) state: State,
     pub(crate) meta: SnapshotMeta,
-}
-
-/// Summary of a verified backup.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BackupInfo {
-    /// Cluster that the backup was taken from.
-    pub cluster: Option<ClusterId>,
-    /// Last revision in the backup.
-    pub revision: Revision,
-    /// Cluster time of the backup, in milliseconds since the Unix epoch.
-    pub at: u64,
-    /// Number of sessions.
-    pub sessions: usize,
-    /// Number of agents.
-    pub agents: usize,
-    /// Number of users.
-    pub users: usize,
 }
 
 impl View {
@@ -68,8 +51,8 @@ impl Backup {
     }
 
     /// Returns a summary.
-    pub fn info(&self) -> BackupInfo {
-        BackupInfo::of(&self.state)
+    pub fn info(&self) -> Summary {
+        self.state.summary()
     }
 
     /// Returns the last revision in the backup.
@@ -80,18 +63,5 @@ impl Backup {
     /// Writes the backup. Blocks while `output` blocks.
     pub fn write_to(&self, output: impl Write) -> io::Result<()> {
         format::write(output, &self.state, &self.meta)
-    }
-}
-
-impl BackupInfo {
-    pub(crate) fn of(state: &State) -> Self {
-        Self {
-            cluster: state.cluster_id().cloned(),
-            revision: state.revision(),
-            at: state.now(),
-            sessions: state.sessions().len(),
-            agents: state.agents().len(),
-            users: state.users().len(),
-        }
     }
 }

@@ -59,7 +59,7 @@ mod transport;
 #[doc(hidden)]
 pub mod workbench;
 
-pub use backup::{Backup, BackupInfo};
+pub use backup::Backup;
 pub use config::SnapshotPolicy;
 pub use connection_limiter::{ConnectionLimiter, ConnectionPermit, counted_address};
 pub use context::LeadershipView;

@@ -8,9 +8,9 @@ pub use regent_raft::offline::{
     FirstMember, OfflineError, Position, RecoveryCandidate, RecoveryCandidates, RestoreOptions,
     RestoredCluster, restore,
 };
-pub use regent_raft::{Backup, BackupInfo, SnapshotError};
+pub use regent_raft::{Backup, SnapshotError};
 pub use regent_state::record::RecoveryKey;
-pub use regent_state::revision_at;
+pub use regent_state::{Summary, revision_at};
 use regent_types::TokenId;
 
 use crate::ids;

@@ -14,7 +14,7 @@
 //! - `txn`: the only way for a rule to write. It collects the change set.
 //!
 //! Below them, and importing none of them:
-//! - [`State`]: queries
+//! - the queries of [`State`]
 //! - `store`: tables, indexes, events, snapshots, and the installation of change sets
 //! - the stored types in [`record`]. Each is in the file `record.rs` of its subject.
 
@@ -96,7 +96,7 @@ pub use operation::{Operation, Request};
 pub use outcome::{Applied, Outcome, Rejection, decode_applied, encode_applied};
 pub use policy::Permission;
 pub use prune::{IDEMPOTENCY_RETENTION_MS, MAX_PRUNED};
-pub use restore::{LEASE_FREEZE_MS, MAX_LINEAGE, RestoreError, RestorePlan, revision_at};
+pub use restore::{LEASE_FREEZE_MS, MAX_LINEAGE, RestoreError, RestorePlan, Summary, revision_at};
 pub use sessions::find::SessionFilter;
 pub use state::{MAX_DELIVERABLE, State};
 pub use store::codec::{CodecError, MAX_ENCODED};

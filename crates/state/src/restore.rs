@@ -104,7 +104,39 @@ pub enum RestoreError {
     NoAdmin,
 }
 
+/// Description of a backup or a restored state, for operators.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Summary {
+    /// Cluster of the state.
+    pub cluster: Option<ClusterId>,
+    /// Its last revision.
+    pub revision: Revision,
+    /// Its cluster time, in milliseconds since the Unix epoch.
+    pub at: u64,
+    /// Number of sessions.
+    pub sessions: usize,
+    /// Number of agents.
+    pub agents: usize,
+    /// Number of users.
+    pub users: usize,
+    /// Cluster time until which no lease is granted because of a restore.
+    pub no_lease_before: Option<u64>,
+}
+
 impl State {
+    /// Returns a description for operators.
+    pub fn summary(&self) -> Summary {
+        Summary {
+            cluster: self.cluster_id().cloned(),
+            revision: self.revision(),
+            at: self.now(),
+            sessions: self.sessions().len(),
+            agents: self.agents().len(),
+            users: self.users().len(),
+            no_lease_before: self.leases_frozen(self.now()),
+        }
+    }
+
     /// Returns the initial state of a new cluster.
     pub fn restored_as(&self, plan: &RestorePlan) -> Result<Self, RestoreError> {
         let Some(identity) = self.cluster() else {

@@ -12,12 +12,11 @@ use std::path::{Path, PathBuf};
 
 use openraft::storage::RaftLogStorage;
 use regent_state::record::RecoveryKey;
-use regent_state::{RestorePlan, State};
+use regent_state::{RestorePlan, State, Summary};
 use regent_types::keys::Keyring;
 use regent_types::{ClusterId, NodeId, Revision, TokenId};
 
 use super::error::{OfflineError, failed};
-use crate::backup::BackupInfo;
 use crate::config::{LeaderId, LogId, Member, SnapshotMeta, StoredMembership, Vote};
 use crate::log::Log;
 use crate::membership::identity_store;
@@ -72,10 +71,7 @@ pub struct RestoredCluster {
     /// First revision of the new cluster.
     pub revision: Revision,
     /// Summary of the restored state.
-    pub content: BackupInfo,
-    /// Time until which no lease is granted, in milliseconds since the Unix epoch; `None` if leases can be
-    /// granted immediately.
-    pub no_lease_before: Option<u64>,
+    pub content: Summary,
     /// The CA, if the nodes issue their own certificates. The new node needs it before it can start.
     pub keyring: Option<Keyring>,
 }
@@ -154,8 +150,7 @@ pub(super) async fn create(
         cluster,
         former: restored.from[0].clone(),
         revision: restored.revision,
-        no_lease_before: restored.no_lease_before.map(|at| at.0),
-        content: BackupInfo::of(&state),
+        content: state.summary(),
         keyring: state.keyring().cloned(),
     })
 }

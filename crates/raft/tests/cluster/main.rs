@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only in test functions")]
 
 mod identity;
+mod layers;
 mod leader_failure;
 mod replication;
 mod snapshots;
