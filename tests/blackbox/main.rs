@@ -50,6 +50,8 @@ mod readiness;
 mod recovery;
 mod replicas;
 mod rest;
+#[cfg(feature = "testing")]
+mod rule_panics;
 mod saves;
 mod session_access;
 mod session_activity;

@@ -5,14 +5,17 @@
 //! cheap, because all state is in the log. So a panic ends the process, and the supervisor restarts it.
 //!
 //! Requests are an exception: a client retries a failed request at the next node, so a request that causes a
-//! panic would end one node after another. [`contain`] runs such work.
+//! panic would end one node after another. [`contain`] runs such work. So are the rules of the
+//! state, which each leader would run again. [`last_contained`] lets the status show such a panic.
 
 use std::any::Any;
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
 use std::pin::pin;
+use std::sync::{Mutex, PoisonError};
 use std::task::Poll;
+use std::time::Instant;
 
 /// Exit code after a panic, the same as for a panic in `main`.
 pub const EXIT_CODE: i32 = 101;
@@ -20,6 +23,25 @@ pub const EXIT_CODE: i32 = 101;
 thread_local! {
     /// True while this thread runs contained work.
     static CONTAINED: Cell<bool> = const { Cell::new(false) };
+}
+
+static LAST_CONTAINED: Mutex<Option<ContainedPanic>> = Mutex::new(None);
+
+/// A panic that has not ended the process. Has no message, because that may contain secrets.
+#[derive(Debug, Clone)]
+pub struct ContainedPanic {
+    /// Time of the panic.
+    pub at: Instant,
+    /// File, line and column in the source.
+    pub location: String,
+}
+
+/// Returns the last panic that the hook of [`exit_on_panic`] has seen in contained work.
+pub fn last_contained() -> Option<ContainedPanic> {
+    LAST_CONTAINED
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .clone()
 }
 
 /// Message of a contained panic. The panic hook has already reported the panic with its location.
@@ -57,6 +79,10 @@ pub fn exit_on_panic(
             before_exit(panic);
             std::process::exit(EXIT_CODE);
         }
+        *LAST_CONTAINED.lock().unwrap_or_else(PoisonError::into_inner) = Some(ContainedPanic {
+            at: Instant::now(),
+            location: panic.location().map(ToString::to_string).unwrap_or_default(),
+        });
     }));
 }
 

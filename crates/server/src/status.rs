@@ -53,8 +53,9 @@ pub(crate) fn check(app: &AppState, state: &State) {
         );
         found.push(Finding::of_cluster(ProblemCode::LeasesFrozen, message).shown_to(Readers::All));
     } else {
-        found.extend(agents::find(state, now));
-        found.extend(sessions::find(state, now));
+        // These checks call rules, on all nodes. A panic is a problem of its own.
+        found.extend(regent_panics::catch(|| agents::find(state, now)).unwrap_or_default());
+        found.extend(regent_panics::catch(|| sessions::find(state, now)).unwrap_or_default());
     }
     app.problems().update(found, Instant::now(), Time(now));
 }

@@ -1,7 +1,7 @@
 //! Proposes operations that become due with time, without a request.
 //!
 //! These are the ends of overdue commands, drained, idle or overlong sessions, restarts, moves from lost machines,
-//! the placement of queued sessions, and the removal of old records. Only the leader proposes them. Each operation is checked again when it is applied, so it is safe
+//! the placement of queued sessions, and the removal of old records. Only the leader proposes them. Each operation is checked again when it is evaluated, so it is safe
 //! to derive them from a slightly older state.
 
 mod idle;
@@ -157,7 +157,7 @@ fn place_queued(view: &View, log_now: u64, attempts: &mut RecentAttempts) -> Opt
         return None;
     }
     attempts.placed_at = Some(view.revision);
-    attempts.turns.place_queued(&view.state, log_now, ids::command_id)
+    regent_panics::catch(|| attempts.turns.place_queued(&view.state, log_now, ids::command_id)).ok()?
 }
 
 async fn propose(cluster: &ClusterHandle, due: DueOperation) {

@@ -2,7 +2,7 @@
 //!
 //! The search reads one index of timers, so its cost depends on the number of due timers, not on the size of the state. It
 //! remembers nothing: an operation that was lost in a change of leader is found again. Each condition is checked again when
-//! the operation is applied, so a late or duplicate proposal is harmless.
+//! the operation is evaluated, so a late or duplicate proposal is harmless.
 
 use regent_types::duration::HumanDuration;
 use regent_types::{CommandId, Revision, SessionName};
@@ -67,22 +67,29 @@ impl State {
                 if !is_leading || !search.continues_at(*at) {
                     break;
                 }
-                search.command(*at, id);
+                contain(|| search.command(*at, id));
             }
         }
         for (at, timer) in &self.index.timers {
             if !search.continues_at(*at) {
                 break;
             }
-            search.timer(*at, timer);
+            contain(|| search.timer(*at, timer));
         }
-        if self.needs_prune(now) {
-            search.push("prune".to_owned(), now, self.revision(), Operation::Prune);
-        }
+        contain(|| {
+            if self.needs_prune(now) {
+                search.push("prune".to_owned(), now, self.revision(), Operation::Prune);
+            }
+        });
         let operations = &mut search.due.operations;
         operations.sort_by_key(|due| !matches!(due.operation, Operation::CommandOverdue { .. }));
         search.due
     }
+}
+
+/// Runs the rule of one timer. If it panics, the hook reports that, and the other timers still run.
+fn contain(rule: impl FnOnce()) {
+    let _ = regent_panics::catch(rule);
 }
 
 struct Search<'a> {

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use regent_state::limits::cut;
 use regent_state::operation::{self, MirrorResult, ReportJob, ReportMirror};
 use regent_state::record::Repository;
-use regent_state::{Caller, Leadership, Meta, Operation, Outcome};
+use regent_state::{Caller, Draft, Leadership, Meta, Operation, Outcome};
 use regent_types::id::FileName;
 use regent_types::save::{HomeJob, HomeWorkList, JobReport, JobRequest, JobResult, POLL_SECONDS};
 use regent_types::{AgentId, Code, RepositoryId, Revision};
@@ -236,7 +236,10 @@ async fn propose_if_needed(
         idempotency: None,
         operation,
     };
-    if state.clone().apply(&meta, &trial)? == Outcome::Stale {
+    // If the trial fails, the leader reports why.
+    if let Ok((_, evaluation)) = Draft::of(state).evaluate(&meta, &trial)
+        && evaluation.applied? == Outcome::Stale
+    {
         return Ok(state.revision());
     }
     Ok(request.propose(trial.operation).await?.revision)

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use regent_raft::time::system::{boot_ms, millis};
-use regent_raft::{ChangeError, Node, ReadError, TransferError, View};
+use regent_raft::{ChangeError, Node, ProposeError, ReadError, TransferError, View};
 use regent_state::faults::{self, Fault};
 use regent_state::record::WaiterLocation;
 use regent_state::{Caller, Leadership, Operation, Rejection, Request};
@@ -256,7 +256,7 @@ pub(crate) async fn run(leader: Arc<LeaderService>, node: Node, stop: Cancellati
             }
             let (expired, next) = leader.take_expired(own, resync);
             if expired != Expired::default() {
-                tokio::spawn(expire(node.clone(), own, expired));
+                tokio::spawn(expire_all(node.clone(), own, expired));
             }
             sleep = next.min(QUORUM_CHECK_INTERVAL);
         }
@@ -270,9 +270,31 @@ pub(crate) async fn run(leader: Arc<LeaderService>, node: Node, stop: Cancellati
     }
 }
 
+/// Ends all expired leases and candidates with one operation. If a rule panics for one of them, ends each of the others alone.
+async fn expire_all(node: Node, leadership: Leadership, expired: Expired) {
+    if !matches!(
+        expire(&node, leadership, expired.clone()).await,
+        Err(ProposeError::Panicked(_))
+    ) {
+        return;
+    }
+    let leases = expired.leases.into_iter().map(|lease| Expired {
+        leases: vec![lease],
+        candidates: Vec::new(),
+    });
+    let candidates = expired.candidates.into_iter().map(|candidate| Expired {
+        leases: Vec::new(),
+        candidates: vec![candidate],
+    });
+    // Candidates first, so that no dead one is promoted.
+    for one in candidates.chain(leases) {
+        let _ = expire(&node, leadership, one).await;
+    }
+}
+
 /// Proposes the end of expired leases and candidates. The operation is rejected under any leadership but `leadership`, so
 /// it is safe to propose it after the leadership has ended.
-async fn expire(node: Node, leadership: Leadership, expired: Expired) {
+async fn expire(node: &Node, leadership: Leadership, expired: Expired) -> Result<(), ProposeError> {
     let leases: Vec<String> = expired
         .leases
         .iter()
@@ -306,8 +328,12 @@ async fn expire(node: Node, leadership: Leadership, expired: Expired) {
             tracing::info!("leadership ended before leases could be expired; the new leader expires them");
         }
         Ok(Err(rejection)) => tracing::error!(%rejection, ?leases, "expiry of leases was rejected"),
-        Err(error) => tracing::debug!(%error, ?leases, "failed to expire leases; retrying"),
+        Err(error) => {
+            tracing::debug!(%error, ?leases, "failed to expire leases; retrying");
+            return Err(error);
+        }
     }
+    Ok(())
 }
 
 fn not_leading() -> ReadError {

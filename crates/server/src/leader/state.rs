@@ -15,7 +15,7 @@ use super::lease_clock::LeaseClock;
 use super::waiter_liveness::WaiterLiveness;
 use crate::event_cursor::{EventCursor, NewEvents};
 
-/// Leases expired by one operation. Bounds the size of its log entry.
+/// Leases expired by one operation. Bounds the time for which other writes wait.
 const MAX_EXPIRED_LEASES: usize = 256;
 /// Candidates removed by one operation, about 200 KiB at most. The remaining ones follow a second later.
 const MAX_EXPIRED_CANDIDATES: usize = 1_024;
@@ -36,7 +36,7 @@ pub(super) struct LeaderState {
 }
 
 /// Leases and candidates that have expired.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Expired {
     pub(super) leases: Vec<(LeaseName, FencingToken)>,
     /// Lease, position in its queue, and the server process at which the candidate waited.

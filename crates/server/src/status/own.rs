@@ -1,4 +1,4 @@
-//! Checks the resources of this node that no other task watches: certificates, file descriptors and identity providers.
+//! Checks what no other task of this node watches: panics, certificates, file descriptors and identity providers.
 
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ use crate::renewal::acme::DnsHook;
 
 /// Part of the file descriptors, in percent, from which their number is a problem.
 const MAX_OPEN_PERCENT: u64 = 80;
+/// Time for which a panic is a problem. A rule that keeps failing renews it.
+const PANIC_RETENTION: Duration = Duration::from_hours(1);
 /// Interval of the check of providers. It sends requests only if the cached keys are due for a refresh.
 const PROVIDER_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -23,10 +25,19 @@ pub(super) fn check(app: &AppState) {
         problems.set(ProblemCode::CertificateUnusable, unusable_certificate(app, tls));
     }
     problems.set(ProblemCode::DnsHookMissing, missing_dns_hook(app));
+    problems.set(ProblemCode::NodePanicked, recent_panic());
     // A simulated node must not depend on its process.
     if app.options().memory.is_none() {
         problems.set(ProblemCode::OpenFilesLow, lack_of_descriptors());
     }
+}
+
+fn recent_panic() -> Option<String> {
+    let panic = regent_panics::last_contained().filter(|panic| panic.at.elapsed() < PANIC_RETENTION)?;
+    Some(format!(
+        "a request or timer has failed with a panic at {}; the node keeps serving",
+        panic.location
+    ))
 }
 
 fn expiring_certificate(tls: &Credentials) -> Option<String> {

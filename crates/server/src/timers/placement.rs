@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use regent_state::{Caller, DueOperation, Leadership, Meta, Operation, Request, State};
+use regent_state::{Caller, Draft, DueOperation, Leadership, Meta, Operation, Request, State};
 use regent_types::{CommandId, UserId};
 
 /// Queued sessions placed by one operation.
@@ -31,20 +31,23 @@ impl Turns {
             .filter_map(|user| queues.remove_entry(user))
             .collect();
         round.extend(queues);
-        let mut trial = state.clone();
+        let mut trial = Draft::of(state);
         let mut placed = Vec::new();
         let mut passed = VecDeque::new();
         while placed.len() < MAX_PLACED
             && let Some((user, mut queue)) = round.pop_front()
         {
             // Room only shrinks during the trial, so each session is examined once.
-            let Some(session) = trial.first_placeable(&mut queue) else {
+            let Some(session) = trial.state().first_placeable(&mut queue) else {
                 passed.push_back(user);
                 continue;
             };
             let next = (session.name.clone(), new_command());
-            try_out(&mut trial, log_now, Operation::PlaceQueued(vec![next.clone()]));
-            placed.push(next);
+            // A session whose placement fails must not hold up the others.
+            if let Some(after) = try_out(&trial, log_now, Operation::PlaceQueued(vec![next.clone()])) {
+                trial = after;
+                placed.push(next);
+            }
             round.push_back((user, queue));
         }
         // Each user who was served goes to the end. The others keep their places.
@@ -68,7 +71,8 @@ impl Turns {
     }
 }
 
-fn try_out(trial: &mut State, at: u64, operation: Operation) {
+/// Returns the draft after an operation, or `None` if its evaluation fails.
+fn try_out(trial: &Draft, at: u64, operation: Operation) -> Option<Draft> {
     let meta = Meta {
         leadership: Leadership::default(),
         at,
@@ -79,7 +83,8 @@ fn try_out(trial: &mut State, at: u64, operation: Operation) {
         operation,
     };
     // The real operation decides again.
-    let _ = trial.apply(&meta, &request);
+    let (after, _) = trial.clone().evaluate(&meta, &request).ok()?;
+    Some(after)
 }
 
 #[cfg(test)]

@@ -528,12 +528,14 @@ pub(super) const METRICS: &[(&str, Kind, &[&str], &str)] = &[
 ];
 
 /// Outcomes of a write, as counted by `regent-raft`.
-const OUTCOMES: [&str; 7] = [
+const OUTCOMES: [&str; 9] = [
     "done",
     "no_leader",
     "no_quorum",
     "busy",
     "too_large",
+    "needs_upgrade",
+    "panicked",
     "unknown",
     "stopped",
 ];
