@@ -123,6 +123,16 @@ impl FaultInjector {
             Some(leader) if self.rng.random_bool(0.5) => leader,
             Some(_) | None => one,
         };
+        #[cfg(feature = "testing")]
+        if let Some(leader) = cluster.leader().and_then(|host| cluster.node(host))
+            && self.rng.random_bool(0.3)
+        {
+            // In addition to the next fault, which often meets it.
+            leader.disturb(regent_raft::Disturbance {
+                stall: Duration::from_millis(self.rng.random_range(0..300)),
+                is_refused: self.rng.random_bool(0.7),
+            });
+        }
         match self.rng.random_range(0..100) {
             0..10 => {
                 self.switch_off(cluster, one, false, now);

@@ -35,6 +35,10 @@ struct Args {
     /// Check exclusive sessions instead, with more faults of agents and their machines
     #[arg(long, conflicts_with = "availability")]
     exclusive: bool,
+    /// Check instead that a leader appends no expiry of an earlier term
+    #[cfg(feature = "testing")]
+    #[arg(long, conflicts_with_all = ["availability", "exclusive"])]
+    stalled_leader: bool,
     /// Number of seeds to run in parallel [default: number of processors]
     #[arg(long)]
     jobs: Option<usize>,
@@ -124,6 +128,10 @@ fn run_in_subprocess(args: &Args, seed: u64) -> anyhow::Result<(bool, u64)> {
     if args.exclusive {
         command.arg("--exclusive");
     }
+    #[cfg(feature = "testing")]
+    if args.stalled_leader {
+        command.arg("--stalled-leader");
+    }
     if let Some(trace) = &args.trace {
         command.arg("--trace").arg(trace);
     }
@@ -166,6 +174,8 @@ fn run_seed(args: &Args) -> anyhow::Result<ExitCode> {
         scenario: match args.availability {
             Some(environment) => Scenario::Availability(environment),
             None if args.exclusive => Scenario::Exclusive,
+            #[cfg(feature = "testing")]
+            None if args.stalled_leader => Scenario::StalledLeader,
             None => Scenario::RandomFaults,
         },
     };

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use regent_history::{Violation, digest, monotonic};
+use regent_state::State;
 
 use crate::cluster::Cluster;
 use crate::network::Host;
@@ -10,11 +11,14 @@ use crate::network::Host;
 /// Name of the checker for nodes that exit unexpectedly.
 pub const UNEXPECTED_EXIT: &str = "nodes do not exit unexpectedly";
 
+/// Number of entries after which the records of a node are compared again.
+const TABLES_INTERVAL: u64 = 32;
+
 /// Observations of all nodes.
 #[derive(Default)]
 pub struct Observer {
-    /// First digest at each log index, with the node that reported it.
-    digests: BTreeMap<u64, (u64, u64)>,
+    /// First state at each log index, with the node that had it. The states of one node share most of their memory.
+    states: BTreeMap<u64, (u64, State)>,
     /// Log time at each log index.
     times: BTreeMap<u64, u64>,
     /// Last applied index and term of each node. The first number is the start to which they belong.
@@ -79,17 +83,22 @@ impl Observer {
             if index == 0 {
                 continue;
             }
-            let digest = view.state.digest();
-            match self.digests.get(&index) {
-                Some((other, known)) => {
-                    self.compared += u64::from(*other != id);
-                    digest::check(&[(*other, index, *known), (id, index, digest)])?;
-                }
-                None => {
-                    self.digests.insert(index, (id, digest));
-                }
-            }
+            // Comparing all records is slow. Do it after a start, which loads a snapshot, and from time to time.
+            let reads_tables = last == 0 || index / TABLES_INTERVAL > last / TABLES_INTERVAL;
+            self.compare(index, &view.state, id, reads_tables)?;
             self.time(index, view.state.log_time(), id)?;
+        }
+        Ok(())
+    }
+
+    /// Compares a state with that of the first node at this index.
+    fn compare(&mut self, index: u64, state: &State, node: u64, reads_tables: bool) -> Result<(), Violation> {
+        let (other, known) = self.states.entry(index).or_insert_with(|| (node, state.clone()));
+        self.compared += u64::from(*other != node);
+        digest::check(&[(*other, index, known.digest()), (node, index, state.digest())])?;
+        if reads_tables && !known.is_replica_of(state) {
+            let what = format!("the nodes {other} and {node} have different records at index {index}");
+            return Err(Violation::new(digest::CHECKER, what));
         }
         Ok(())
     }

@@ -2,6 +2,8 @@
 
 mod availability;
 mod exclusive;
+#[cfg(feature = "testing")]
+mod stalled_leader;
 
 use std::fmt;
 use std::sync::Arc;
@@ -61,6 +63,9 @@ pub enum Scenario {
     Exclusive,
     /// Each tolerable fault once, in this environment.
     Availability(Environment),
+    /// A leader stalls with an expiry for two terms.
+    #[cfg(feature = "testing")]
+    StalledLeader,
 }
 
 /// Result of a run.
@@ -119,6 +124,11 @@ pub fn run(plan: &Plan, trace: &Trace) -> std::io::Result<Report> {
         tracing::error!(%panic, %stack, "panicked");
     }));
     crate::machine::simulate_clocks();
+    // Each change set has several parts then, so that faults hit between them.
+    #[cfg(feature = "testing")]
+    if plan.seed.is_multiple_of(4) && !matches!(plan.scenario, Scenario::Availability(_)) {
+        regent_state::faults::set_part_bytes(64);
+    }
     let mut rng = StdRng::seed_from_u64(plan.seed);
     let network = Network::new(rng.random(), trace.clone());
     let size = if rng.random_bool(0.75) { 3 } else { 5 };
@@ -151,6 +161,8 @@ pub fn run(plan: &Plan, trace: &Trace) -> std::io::Result<Report> {
         Scenario::RandomFaults => simulation.run(plan),
         Scenario::Exclusive => simulation.check_exclusive(plan),
         Scenario::Availability(environment) => simulation.check_availability(environment),
+        #[cfg(feature = "testing")]
+        Scenario::StalledLeader => simulation.check_stalled_leader(),
     };
     // A panic is the most likely cause of other violations.
     let panicked = std::mem::take(&mut *PANICKED.lock());

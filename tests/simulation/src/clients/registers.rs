@@ -122,12 +122,24 @@ async fn write(
         "metadata": {"name": register}, "spec": {"baseImage": format!("v{value}")},
     });
     let mut request = ApiRequest::new(Method::PUT, format!("/templates/{register}"), body);
-    if let Some(etag) = if_match {
-        request = request.with("if-match", etag);
+    if let Some(etag) = &if_match {
+        request = request.with("if-match", etag.clone());
     }
     let returned = match client.call(node, request).await {
         CallResult::Done(_) => Some(response_time(context.now())),
         CallResult::Unknown => None,
+        CallResult::Rejected(response) if response.status == 412 => {
+            // A refusal is a read, too: it says that the register has changed, so each later read must show that.
+            let found = read(context, client, number, register, node).await;
+            if found.is_some_and(|(_, etag)| etag == if_match) {
+                let message = format!(
+                    "{}: {register} still has the ETag {if_match:?} after a 412",
+                    context.now()
+                );
+                context.history().unexpected.push(message);
+            }
+            return;
+        }
         CallResult::Rejected(_) | CallResult::NotSent => return,
     };
     record(

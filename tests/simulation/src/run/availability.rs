@@ -354,7 +354,7 @@ impl Simulation {
         usize::try_from(node.0 - 1).ok()
     }
 
-    fn run_for(&mut self, ms: u64) -> Result<(), Violation> {
+    pub(super) fn run_for(&mut self, ms: u64) -> Result<(), Violation> {
         let end = self.now + ms;
         self.run_until("the time is over", ms, |simulation| simulation.now >= end)
     }

@@ -5,9 +5,11 @@
 
 use std::process::Command;
 
-use regent_history::{digest, effects, monotonic, register};
+use regent_history::{digest, effects, lease, monotonic, register, watch};
 use regent_simulation::observer::UNEXPECTED_EXIT;
 use regent_simulation::verdict::{ONE_EFFECT, PANICS};
+
+use crate::seeds::{simulate, text};
 
 pub(crate) fn assert_detected(fault: &str, seeds: u64, seconds: u64, by: &[&str]) {
     assert_detected_with(&[], fault, seeds, seconds, by);
@@ -88,4 +90,37 @@ fn second_copy_of_an_exclusive_session_is_detected() {
         20,
         &[effects::ONE_PROCESS],
     );
+}
+
+#[test]
+#[ignore = "minutes: tests/suites/run.sh consensus"]
+fn set_without_its_parent_is_detected() {
+    let by = [register::CHECKER, watch::CHECKER, UNEXPECTED_EXIT, PANICS];
+    assert_detected("parent-unchecked", 60, 20, &by);
+}
+
+#[test]
+#[ignore = "minutes: tests/suites/run.sh consensus"]
+fn expiry_that_a_later_leadership_appends_is_detected() {
+    assert_detected_with(
+        &["--stalled-leader"],
+        "appended-by-any-leader",
+        4,
+        0,
+        &[lease::CHECKER],
+    );
+    let run = simulate(&["--stalled-leader", "--seeds", "4"]);
+    assert!(run.status.success(), "{}", text(&run));
+}
+
+#[test]
+#[ignore = "minutes: tests/suites/run.sh consensus"]
+fn snapshot_between_parts_is_detected() {
+    assert_detected("snapshot-between-parts", 60, 20, &[digest::CHECKER]);
+}
+
+#[test]
+#[ignore = "minutes: tests/suites/run.sh consensus"]
+fn read_of_uncommitted_state_is_detected() {
+    assert_detected("uncommitted-read", 60, 20, &[register::CHECKER]);
 }

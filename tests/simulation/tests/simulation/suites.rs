@@ -3,7 +3,7 @@
 
 use regent_history::{digest, effects, lease, monotonic, register};
 use regent_simulation::observer::UNEXPECTED_EXIT;
-use regent_simulation::verdict::PANICS;
+use regent_simulation::verdict::{API_RESPONSES, PANICS};
 
 use crate::faults::{assert_detected, assert_detected_with};
 
@@ -55,4 +55,10 @@ fn second_copy_after_a_lost_folder_is_detected() {
         60,
         &[effects::ONE_PROCESS],
     );
+}
+
+#[test]
+#[ignore = "minutes: tests/suites/run.sh simulation"]
+fn early_refusal_is_detected() {
+    assert_detected("early-refusal", 60, 60, &[API_RESPONSES]);
 }
