@@ -133,3 +133,40 @@ impl From<SnapshotMeta> for config::SnapshotMeta {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use regent_golden::Examples;
+    use serde::de::DeserializeOwned;
+
+    use super::*;
+    use crate::codec;
+    use crate::log::Watermark;
+    use crate::membership::manifest::IdentityRecord;
+    use crate::snapshot::format::Header;
+    use crate::transport::handshake::{ServerProof, ServerReply};
+    use crate::transport::wire::{Hello, LogAck, LogFrame, Request, Response, SnapshotAck, SnapshotFrame};
+
+    #[test]
+    fn messages_and_stored_values_keep_their_bytes() {
+        fn add<T: Serialize + DeserializeOwned>(examples: &mut Examples, name: &str) {
+            let encode = |value: &T| Some(codec::encode(0, value).split_off(1));
+            examples.add(name, encode, |bytes| codec::decode_body(bytes).unwrap());
+        }
+
+        let mut examples = Examples::default();
+        add::<Hello>(&mut examples, "hello");
+        add::<ServerReply>(&mut examples, "reply to hello");
+        add::<ServerProof>(&mut examples, "proof of the server");
+        add::<(u64, Request)>(&mut examples, "request");
+        add::<(u64, Response)>(&mut examples, "response");
+        add::<LogFrame>(&mut examples, "log frame");
+        add::<LogAck>(&mut examples, "reply to a log frame");
+        add::<SnapshotFrame>(&mut examples, "snapshot frame");
+        add::<SnapshotAck>(&mut examples, "reply to a snapshot");
+        add::<Header>(&mut examples, "header of a snapshot");
+        add::<IdentityRecord>(&mut examples, "identity");
+        add::<Watermark>(&mut examples, "watermark");
+        examples.assert_golden(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/formats.txt"));
+    }
+}

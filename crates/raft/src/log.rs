@@ -41,3 +41,5 @@ pub(crate) use self::store::Log;
 /// sled does not support two databases in one process, but tests run as threads of one process.
 #[cfg(test)]
 pub(crate) static ONE_SLED: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+#[cfg(test)]
+pub(crate) use self::engine::Watermark;

@@ -106,6 +106,8 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 
 #[cfg(test)]
 mod tests {
+    use regent_golden::Examples;
+
     use super::*;
 
     #[test]
@@ -122,12 +124,19 @@ mod tests {
 
     /// Nodes of the previous version read these messages during an upgrade.
     #[test]
-    fn positions_of_variants_are_stable() {
-        let probe = NodeRequest::ProbeAgent(AgentId::new("a").unwrap(), Epoch(7));
-        assert_eq!(encode(&probe)[..], [VERSION, 10, 1, b'a', 7]);
-        assert_eq!(
-            encode(&LeaderResponse::Probed(ProbeResult::Answered))[..],
-            [VERSION, 5, 1]
-        );
+    fn messages_keep_their_bytes() {
+        fn add<T: Serialize + DeserializeOwned>(examples: &mut Examples, name: &str) {
+            examples.add(
+                name,
+                |value: &T| Some(encode(value).into()),
+                |bytes| decode(bytes).unwrap(),
+            );
+        }
+
+        let mut examples = Examples::default();
+        add::<NodeRequest>(&mut examples, "request");
+        add::<LeaderResponse>(&mut examples, "response");
+        add::<(u128, AgentId)>(&mut examples, "header of a stream");
+        examples.assert_golden(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/messages.txt"));
     }
 }
