@@ -141,7 +141,9 @@ pub(crate) fn continue_from_save(txn: &mut Txn<'_>, op: &SessionOperation) -> Ap
 
 /// Gives up the changes since the last save. A session that was being stopped ends, so that the next one can have its home.
 fn leave_with_last_save(txn: &mut Txn<'_>, session: &Session, agent: &AgentId, reason: &str) {
-    moves::abandon(txn, agent, |home| session.home.id() == Some(home.record.id));
+    if let Some(home) = session.home.id() {
+        moves::abandon_home(txn, agent, home);
+    }
     fail_commands_of(txn, session, reason);
     if session.state.is_ending() {
         let reason =

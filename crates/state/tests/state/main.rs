@@ -5,6 +5,7 @@
 mod encoding;
 mod harness;
 mod home_templates;
+mod large_changes;
 mod layers;
 mod limits;
 mod logins;

@@ -9,7 +9,7 @@
 //! `sessions::transfers` chooses targets and starts the sessions. Invariant: until step 3, the writer's files are untouched, so
 //! each failure can return to them.
 
-use regent_types::{AgentId, Revision, Time};
+use regent_types::{AgentId, HomeId, Revision, Time};
 
 use super::record::{Folder, Save, Saves};
 use super::snapshots::Label;
@@ -220,12 +220,27 @@ pub(crate) fn use_substitute(txn: &mut Txn<'_>, home: &SavedHome, save: Save) {
 /// Lets the selected homes of an agent move without its last changes.
 pub(crate) fn abandon(txn: &mut Txn<'_>, agent: &AgentId, is_selected: impl Fn(&SavedHome) -> bool) {
     for home in written_by(txn, agent).into_iter().filter(is_selected) {
-        change(txn, &home.saves, |_, saves| {
-            saves.is_abandoned = true;
-            saves.jobs.errors.remove(agent);
-            saves.jobs.progress = None;
-        });
+        mark_abandoned(txn, &home.saves);
     }
+}
+
+/// Like [`abandon`], for one home. Does not visit the other homes of the agent.
+pub(crate) fn abandon_home(txn: &mut Txn<'_>, agent: &AgentId, id: HomeId) {
+    if let Some(home) = txn
+        .state()
+        .saved_home(id)
+        .filter(|home| home.saves.writer == *agent)
+    {
+        mark_abandoned(txn, &home.saves);
+    }
+}
+
+fn mark_abandoned(txn: &mut Txn<'_>, saves: &Saves) {
+    change(txn, saves, |_, saves| {
+        saves.is_abandoned = true;
+        saves.jobs.errors.remove(&saves.writer);
+        saves.jobs.progress = None;
+    });
 }
 
 /// Waits for the last changes of an agent again, because it has returned before its homes were handed over.

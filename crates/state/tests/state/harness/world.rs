@@ -56,6 +56,17 @@ impl World {
         }
     }
 
+    /// Returns a world that continues from the state of another one, with an empty log.
+    pub(crate) fn on(other: &Self) -> Self {
+        Self {
+            first: other.state.clone(),
+            state: other.state.clone(),
+            now: other.now,
+            is_unchecked: other.is_unchecked,
+            ..Self::new()
+        }
+    }
+
     /// Replaces the cluster by one that is restored from a backup. Its only member is node 1000.
     pub(crate) fn restore(&mut self, backup: &State) {
         self.verify();
