@@ -1,4 +1,6 @@
-//! Checks the ids in the OpenAPI document. The suite `openapi` checks the rest.
+//! Checks the ids in the OpenAPI document, and that clients can read more than it describes. The suite `openapi` checks the rest.
+
+mod newer_answers;
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -9,11 +11,7 @@ use serde_json::Value;
 /// Generated clients name their functions after the ids. So from the first release on, `operations.txt` may only gain lines.
 #[test]
 fn ids_of_operations_are_unique_and_stable() {
-    let printed = Command::new(regent())
-        .args(["internal", "openapi"])
-        .output()
-        .unwrap();
-    let document: Value = serde_json::from_slice(&printed.stdout).unwrap();
+    let document = document();
     let mut known: BTreeSet<_> = include_str!("openapi/operations.txt").lines().collect();
     let mut ids = BTreeSet::new();
     for (path, operations) in document["paths"].as_object().unwrap() {
@@ -25,4 +23,12 @@ fn ids_of_operations_are_unique_and_stable() {
         }
     }
     assert_eq!(known, BTreeSet::new());
+}
+
+fn document() -> Value {
+    let printed = Command::new(regent())
+        .args(["internal", "openapi"])
+        .output()
+        .unwrap();
+    serde_json::from_slice(&printed.stdout).unwrap()
 }

@@ -289,7 +289,9 @@ fn force_release(name: &LeaseName, reason: Option<&str>) -> ApiRequest {
 fn leader_after(event: &Event) -> Option<Result<Option<Leader>, serde_json::Error>> {
     match event.kind.as_str() {
         "lease.state" if event.record.is_null() || event.record["revoked"] == true => Some(Ok(None)),
-        "lease.state" | "lease.granted" => Some(serde_json::from_value(event.record.clone()).map(Some)),
+        "lease.state" | "lease.granted" => {
+            Some(regent_types::lenient::from_value(event.record.clone()).map(Some))
+        }
         "lease.released" | "lease.expired" | "lease.force_released" => Some(Ok(None)),
         _ => None,
     }

@@ -29,7 +29,7 @@ pub(crate) struct ApiResponse {
 
 impl ApiResponse {
     pub(crate) fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        serde_json::from_slice(&self.body).map_err(|source| Error::InvalidResponse {
+        regent_types::lenient::from_slice(&self.body).map_err(|source| Error::InvalidResponse {
             server: self.server.clone(),
             source,
         })

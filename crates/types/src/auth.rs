@@ -96,7 +96,6 @@ pub struct User {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub display_name: Option<String>,
     /// Limits for the sessions of the user.
-    #[serde(deserialize_with = "lenient::quota")]
     pub quota: Quota,
     /// Resources reserved by the sessions of the user.
     pub used: crate::agent::AllocatedResources,

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use crate::Time;
 use crate::duration::HumanDuration;
 use crate::keys::CertificateWithKey;
+use crate::lenient::{self, Fallback};
 
 /// Body of `PUT /cluster/browser-access`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +37,10 @@ pub enum CertificateSource {
     Trial,
     /// A reverse proxy or `--http-cert` has it.
     External,
+}
+
+impl Fallback for CertificateSource {
+    const UNKNOWN: Self = Self::External;
 }
 
 impl CertificateSource {
@@ -75,6 +80,7 @@ pub struct BrowserAccess {
     /// Domain of the sessions.
     pub session_domain: String,
     /// Source of the certificate.
+    #[serde(deserialize_with = "lenient::or_unknown")]
     pub source: CertificateSource,
     /// Expiry of the certificate; `null` if the cluster has none.
     pub expires_at: Option<Time>,

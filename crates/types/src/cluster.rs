@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::keys::Keyring;
+use crate::lenient::{self, Fallback};
 use crate::{AgentId, ClusterId, NodeId, Revision, StoreId, Time};
 
 /// Response to `GET /cluster`: the cluster as seen by the node that answers.
@@ -65,6 +66,7 @@ pub struct ClusterProblem {
     /// Stable name of its kind, such as `node_unreachable`. `docs/reference/problems.md` lists all; later versions add more.
     pub code: String,
     /// Urgency.
+    #[serde(deserialize_with = "lenient::or_unknown")]
     pub severity: Severity,
     /// `cluster`, or kind and id, such as `node/3`. If many subjects have the problem, this is the first, and the message counts them.
     pub subject: String,
@@ -112,6 +114,11 @@ pub enum Severity {
     Info,
 }
 
+/// A check of the status must not pass because it cannot judge a problem.
+impl Fallback for Severity {
+    const UNKNOWN: Self = Self::Error;
+}
+
 impl Severity {
     /// Returns the name used by the API and in metrics.
     pub fn as_str(self) -> &'static str {
@@ -147,8 +154,8 @@ pub struct Member {
     pub peer: String,
     /// Last revision that the node has applied; `null` if unknown.
     pub applied_index: Option<Revision>,
-    /// Digest of its state at its latest checkpoint, as `REVISION:DIGEST` with a hexadecimal digest. Members whose
-    /// digests differ at the same revision have diverged.
+    /// Digest of its state at its latest checkpoint, as `INDEX:DIGEST` with a log index and a hexadecimal digest. Members whose
+    /// digests differ at the same index have diverged.
     pub digest: Option<String>,
     /// `true` if the node that answers has a live connection to this node.
     pub reachable: bool,

@@ -6,6 +6,7 @@ use crate::agent::Agent;
 use crate::auth::User;
 use crate::command::Command;
 use crate::lease::Lease;
+use crate::lenient;
 use crate::session::Session;
 use crate::template::Template;
 use crate::{Revision, Time};
@@ -68,15 +69,15 @@ impl Event {
             ((_, "deleted" | "prefix_deleted" | "released" | "expired" | "force_released"), None) => {
                 Ok(Change::Removed)
             }
-            (("session", _), _) => serde_json::from_value(record).map(Change::Session),
+            (("session", _), _) => lenient::from_value(record).map(Change::Session),
             (("agent", _), Some(fields)) => {
                 fields.insert("activeSessions".to_owned(), 0.into());
-                serde_json::from_value(record).map(Change::Agent)
+                lenient::from_value(record).map(Change::Agent)
             }
-            (("command", _), _) => serde_json::from_value(record).map(Change::Command),
-            (("lease", _), _) => serde_json::from_value(record).map(Change::Lease),
-            (("template", _), _) => serde_json::from_value(record).map(Change::Template),
-            (("user", _), _) => serde_json::from_value(record).map(Change::User),
+            (("command", _), _) => lenient::from_value(record).map(Change::Command),
+            (("lease", _), _) => lenient::from_value(record).map(Change::Lease),
+            (("template", _), _) => lenient::from_value(record).map(Change::Template),
+            (("user", _), _) => lenient::from_value(record).map(Change::User),
             _ => Ok(Change::Other),
         };
         typed.unwrap_or(Change::Other)

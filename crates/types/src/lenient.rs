@@ -3,9 +3,24 @@
 //! Responses and frames use these functions, so that an older client or agent can read them. Requests do not, so that a
 //! typing error is rejected.
 
-use serde::de::{DeserializeOwned, Error as _};
+mod known_fields;
+
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
+
+use self::known_fields::KnownFields;
+
+/// Deserializes a response. Ignores unknown fields at any depth, also in types that reject them in a request.
+pub fn from_slice<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
+    // Most responses need no second attempt, which is slower.
+    serde_json::from_slice(json).or_else(|_| from_value(serde_json::from_slice(json)?))
+}
+
+/// Like [`from_slice`], for a part of a response.
+pub fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, serde_json::Error> {
+    T::deserialize(KnownFields(value))
+}
 
 /// An enum with a variant for the values of newer versions.
 pub(crate) trait Fallback {
@@ -27,22 +42,4 @@ pub(crate) fn or_unknown<'de, D: Deserializer<'de>, T: DeserializeOwned + Fallba
 pub(crate) fn take<T: DeserializeOwned + Fallback>(object: Option<&mut Value>, field: &str) -> Option<T> {
     let value = object?.as_object_mut()?.remove(field)?;
     (!value.is_null()).then(|| T::deserialize(value).unwrap_or(T::UNKNOWN))
-}
-
-/// Deserializes resources without unknown fields.
-pub(crate) fn resources<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<T, D::Error> {
-    retaining(&["cpu", "cpuRequest", "memory", "disk", "gpu"], from)
-}
-
-/// Deserializes a quota without unknown fields.
-pub(crate) fn quota<'de, D: Deserializer<'de>, T: DeserializeOwned>(from: D) -> Result<T, D::Error> {
-    retaining(&["sessions", "cpu", "memory", "disk", "gpu"], from)
-}
-
-fn retaining<'de, D: Deserializer<'de>, T: DeserializeOwned>(known: &[&str], from: D) -> Result<T, D::Error> {
-    let mut value = Value::deserialize(from)?;
-    if let Value::Object(object) = &mut value {
-        object.retain(|field, _| known.contains(&field.as_str()));
-    }
-    T::deserialize(value).map_err(D::Error::custom)
 }

@@ -20,7 +20,7 @@ pub mod id;
 pub mod image;
 pub mod keys;
 pub mod lease;
-mod lenient;
+pub mod lenient;
 pub mod level;
 mod log_time;
 pub mod machine;

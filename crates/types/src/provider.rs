@@ -116,23 +116,8 @@ fn shown_spec() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
 
 /// Deserializes the settings in a response without the fields of newer versions.
 fn lenient_spec<'de, D: Deserializer<'de>>(from: D) -> Result<ProviderSpec, D::Error> {
-    /// A flattened struct receives only the fields that it knows.
-    #[derive(Deserialize)]
-    struct Known {
-        #[serde(flatten)]
-        spec: ProviderSpec,
-    }
-    let mut value = Value::deserialize(from)?;
-    let rules = value.get_mut("rules").and_then(Value::as_array_mut);
-    for rule in rules.into_iter().flatten().filter_map(Value::as_object_mut) {
-        rule.retain(|field, _| matches!(field.as_str(), "claims" | "role" | "quota"));
-        if let Some(quota) = rule.get_mut("quota") {
-            *quota = lenient::quota(quota.take()).map_err(D::Error::custom)?;
-        }
-    }
-    Known::deserialize(value)
-        .map(|known| known.spec)
-        .map_err(D::Error::custom)
+    // Flattening has copied the fields, and with that left the deserializer of the response.
+    lenient::from_value(Value::deserialize(from)?).map_err(D::Error::custom)
 }
 
 /// Response to `GET /identity-providers`.

@@ -157,6 +157,10 @@ pub enum WhenFull {
     Queue,
 }
 
+impl Fallback for WhenFull {
+    const UNKNOWN: Self = Self::Reject;
+}
+
 /// Condition of the program of a hibernated session: `paused` or `stopped`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -454,7 +454,6 @@ pub struct Session {
     #[serde(default)]
     pub folders: Vec<SessionFolder>,
     /// Resources while it is awake. `cpuRequest` is absent if it equals `cpu`, and `gpu` if it is 0.
-    #[serde(deserialize_with = "lenient::resources")]
     pub resources: Resources,
     /// `true` if the home directory is kept when the session ends.
     pub persistent_home: bool,

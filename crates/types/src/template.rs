@@ -459,6 +459,7 @@ fn lenient_manifest<'de, D: Deserializer<'de>>(from: D) -> Result<Manifest, D::E
     let restart = lenient::take(value.get_mut("spec"), "restart");
     let on_host_lost = lenient::take(value.get_mut("spec"), "onHostLost");
     let hibernate = lenient::take(value.get_mut("spec"), "hibernate");
+    let when_full = lenient::take(value.get_mut("spec"), "whenFull");
     let network: Option<Network> = lenient::take(value.get_mut("spec"), "network");
     let ports: Vec<(Option<AppProtocol>, Option<Viewer>)> = value
         .pointer_mut("/spec/ports")
@@ -472,11 +473,12 @@ fn lenient_manifest<'de, D: Deserializer<'de>>(from: D) -> Result<Manifest, D::E
             )
         })
         .collect();
-    let mut manifest = Manifest::deserialize(value).map_err(D::Error::custom)?;
+    let mut manifest: Manifest = lenient::from_value(value).map_err(D::Error::custom)?;
     manifest.spec.restart = restart;
     manifest.spec.on_host_lost = on_host_lost;
     manifest.spec.hibernate = hibernate;
     manifest.spec.network = network;
+    manifest.spec.when_full = when_full;
     for (port, (protocol, viewer)) in manifest.spec.ports.iter_mut().zip(ports) {
         port.viewer = viewer;
         port.app_protocol = protocol.unwrap_or_default();
