@@ -24,7 +24,7 @@ fix:
 faults *ARGS:
     REGENT_TEST_FAULTS="{{ARGS}}" cargo test --locked --workspace --features testing --test blackbox suites::faults::long -- --ignored --nocapture
 
-# Upgrade and downgrade a cluster under load, between this tree and OLD: a git revision, or the path of its binary.
+# Upgrade and downgrade a cluster under load, between this tree and OLD: a git revision, or the path of its binary. Needs root.
 upgrade-test OLD NEW="target/debug/regent":
     #!/usr/bin/env bash
     set -euo pipefail
@@ -40,7 +40,7 @@ upgrade-test OLD NEW="target/debug/regent":
         fi
     fi
     [ {{quote(NEW)}} != target/debug/regent ] || cargo build --locked --target-dir target
-    tests/suites/upgrade.py "$old" {{quote(NEW)}}
+    REGENT_TEST_BINARY=$old REGENT_TEST_NEXT_BINARY={{quote(NEW)}} tests/suites/run.sh upgrade
 
 # Simulate clusters with random faults: `just simulate --seeds 1000`, or one of them again: `just simulate --seed 17`.
 simulate *ARGS:

@@ -23,6 +23,8 @@ ruff format --check
 ruff check
 biome check --error-on-warnings
 shellcheck .ci/* .github/in-debian.sh deploy/image/build.sh deploy/release/{*.sh,deb/p*} deploy/templates/guard-port.sh \
-  tests/{*.sh,suites/{release,run,suite}.sh,support/*.sh}
+  tests/{*.sh,suites/{release,run,suite,upgrade/build_next}.sh,support/*.sh}
+# The suite `upgrade` needs it, and runs too rarely to notice a conflict.
+git apply --check tests/suites/upgrade/next.patch
 actionlint
 zizmor --quiet --offline --strict-collection .github/workflows

@@ -50,7 +50,7 @@ hash_inputs() {
     git ls-files -z --cached --others --exclude-standard ':!docs/images/console-*.png' | LC_ALL=C sort -z |
       { xargs -0 sha256sum 2> /dev/null || true; } || exit
     env | sed -n '/^REGENT_TEST_/p' | LC_ALL=C sort
-    for path in "${REGENT_TEST_BINARY-}" "${REGENT_TEST_PACKAGES-}"; do
+    for path in "${REGENT_TEST_BINARY-}" "${REGENT_TEST_NEXT_BINARY-}" "${REGENT_TEST_PACKAGES-}"; do
       [ -z "$path" ] || find -L "$path" -type f -exec cksum {} + || exit
     done
   } | sha256sum | cut -c 1-12

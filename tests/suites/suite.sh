@@ -231,6 +231,17 @@ suite_team() {
   tests/suites/team/run.sh "${REGENT_TEST_BINARY:-target/debug/regent}" "$tools/team"
 }
 
+suite_upgrade() {
+  [ -n "${REGENT_TEST_BINARY-}" ] || build
+  if [ -z "${REGENT_TEST_NEXT_BINARY-}" ]; then
+    tests/suites/upgrade/build_next.sh
+    export REGENT_TEST_NEXT_BINARY=target/upgrade/next/target/debug/regent REGENT_TEST_NEXT_IS_PATCHED=1
+  fi
+  local cases
+  read -ra cases <<< "${REGENT_TEST_CASES-}"
+  /usr/bin/python3 -Bu tests/suites/upgrade/run.py "${REGENT_TEST_BINARY:-target/debug/regent}" "${cases[@]}"
+}
+
 suite_vm() {
   # On an emulated processor, a debug build misses the default timeouts.
   [ -n "${REGENT_TEST_BINARY-}" ] || cargo build --release --locked

@@ -120,6 +120,9 @@ install_tools() {
       from_pip pip
       manifest=deploy/templates/locks/jupyterlab.txt once "$tools/wheels" download_wheels cowsay==6.1
       ;;
+    upgrade)
+      from_apt bubblewrap curl e2fsprogs iproute2 iptables jq patch procps python3 rsync slirp4netns systemd util-linux
+      ;;
     vm)
       from_apt binutils busybox-static e2fsprogs iproute2 jq mmdebstrap openssh-client procps qemu-system-x86 systemd \
         util-linux
