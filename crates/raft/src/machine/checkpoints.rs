@@ -55,7 +55,8 @@ impl CheckpointLog {
         }
         // A power of two, so that versions which count differently still have indexes in common.
         let interval = (state.record_count() * ENTRIES_PER_RECORD).next_power_of_two();
-        if !index.is_multiple_of(interval) {
+        // While each entry adds a record, the interval grows faster than the index.
+        if !index.is_multiple_of(interval) && !index.is_power_of_two() {
             return;
         }
         let state = state.clone();
