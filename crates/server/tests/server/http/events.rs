@@ -74,6 +74,11 @@ async fn register(node: &Node, id: &str) {
 #[tokio::test]
 async fn event_stream_resumes_after_the_last_id() {
     let node = Node::start().await;
+    // That has an event, too.
+    node.until("cluster", "the node is in the member table", |cluster| {
+        cluster["members"][0]["since"].is_string()
+    })
+    .await;
     let mut watch = Watch::open(node.request(Method::GET, "/api/v1/events")).await;
     register(&node, "one").await;
     register(&node, "two").await;
