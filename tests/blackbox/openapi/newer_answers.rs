@@ -149,6 +149,7 @@ impl Generator<'_> {
             Some("array") => json!([self.example(&schema["items"], &format!("{pointer}/0"))]),
             Some("string") if schema["format"] == "date-time" => "2026-01-01T00:00:00Z".into(),
             Some("string") if pointer.ends_with("/startId") => "1-1".into(),
+            Some("string") if pointer.contains("/allowedNetworks/") => "10.0.0.0/8".into(),
             Some("string") => schema.get("example").cloned().unwrap_or_else(|| "a".into()),
             Some("integer" | "number") => 1.into(),
             Some("boolean") => true.into(),
