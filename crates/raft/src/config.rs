@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use regent_state::{Installation, Leadership};
+use regent_state::{Installation, Leadership, faults};
 use regent_types::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -115,7 +115,8 @@ pub(crate) fn raft_config(
         election_timeout_min: millis(timing.vote_timeout()),
         election_timeout_max: millis(timing.vote_timeout()) + 1,
         install_snapshot_timeout: millis(timing.snapshot_timeout),
-        max_payload_entries: MAX_PAYLOAD_ENTRIES,
+        // Small parts must also travel in separate requests, like large ones, or no commit would end between them.
+        max_payload_entries: faults::part_bytes().map_or(MAX_PAYLOAD_ENTRIES, |_| 3),
         snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(snapshots.every.max(1)),
         max_in_snapshot_log_to_keep: snapshots.keep,
         // Purges in batches, because each purge is one item in the log's write queue.

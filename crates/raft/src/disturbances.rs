@@ -13,11 +13,11 @@ use crate::machine::View;
 
 /// An event that hits the next batch of a leader.
 #[derive(Debug, Clone, Copy)]
-pub struct Disturbance {
-    /// Delay between the evaluation and the append, as if the task did not get a processor.
-    pub stall: Duration,
-    /// openraft refuses the batch, and accepts the following ones.
-    pub is_refused: bool,
+pub enum Disturbance {
+    /// The batch is appended this long after its evaluation, as if the task did not get a processor.
+    Stall(Duration),
+    /// openraft refuses the batch, and accepts the following ones. The leader learns of that after this delay.
+    Refusal(Duration),
 }
 
 #[derive(Default)]
@@ -32,26 +32,30 @@ impl Disturbances {
         *self.next.lock() = Some(disturbance);
     }
 
-    /// Lets the next disturbance happen. Returns the option with which the batch is appended.
+    /// Lets the next disturbance happen. Returns the option with which the batch is appended, and the delay of its results.
     pub(crate) async fn before_append(
         &self,
         draft: Option<&Draft>,
         mut option: WriteOption<TypeConfig>,
-    ) -> WriteOption<TypeConfig> {
+    ) -> (WriteOption<TypeConfig>, Duration) {
         if faults::seeded(Fault::UncommittedRead) {
             *self.draft.lock() = draft.map(|draft| draft.state().clone());
         }
         if faults::seeded(Fault::AppendedByAnyLeader) {
             option = WriteOption::default();
         }
-        let Some(disturbance) = self.next.lock().take() else {
-            return option;
-        };
-        tokio::time::sleep(disturbance.stall).await;
-        if disturbance.is_refused {
-            return WriteOption::expect_leader(LeaderId { term: 0, node_id: 0 });
+        let next = self.next.lock().take();
+        match next {
+            None => {}
+            Some(Disturbance::Stall(duration)) => tokio::time::sleep(duration).await,
+            Some(Disturbance::Refusal(delay)) => {
+                return (
+                    WriteOption::expect_leader(LeaderId { term: 0, node_id: 0 }),
+                    delay,
+                );
+            }
         }
-        option
+        (option, Duration::ZERO)
     }
 
     /// Returns the view for a linearizable read.

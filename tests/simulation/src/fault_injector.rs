@@ -128,9 +128,11 @@ impl FaultInjector {
             && self.rng.random_bool(0.3)
         {
             // In addition to the next fault, which often meets it.
-            leader.disturb(regent_raft::Disturbance {
-                stall: Duration::from_millis(self.rng.random_range(0..300)),
-                is_refused: self.rng.random_bool(0.7),
+            let delay = Duration::from_millis(self.rng.random_range(0..300));
+            leader.disturb(if self.rng.random_bool(0.7) {
+                regent_raft::Disturbance::Refusal(delay)
+            } else {
+                regent_raft::Disturbance::Stall(delay)
             });
         }
         match self.rng.random_range(0..100) {

@@ -192,7 +192,7 @@ impl Pipeline {
         };
         let option = WriteOption::expect_leader(leader);
         #[cfg(feature = "testing")]
-        let option = context
+        let (option, delay) = context
             .disturbances
             .before_append(self.draft.as_ref(), option)
             .await;
@@ -200,7 +200,15 @@ impl Pipeline {
         let _ = context;
 
         if let Ok(results) = raft.client_write_many(batch.parts, option).await {
-            self.in_flight.spawn(answer(results, batch.proposals));
+            let answered = answer(results, batch.proposals);
+            #[cfg(feature = "testing")]
+            let answered = async move {
+                if !delay.is_zero() {
+                    tokio::time::sleep(delay).await;
+                }
+                answered.await
+            };
+            self.in_flight.spawn(answered);
             return;
         }
         // openraft has shut down, and has accepted nothing.

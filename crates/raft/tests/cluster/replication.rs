@@ -351,10 +351,9 @@ async fn writes_around_a_refused_batch_take_effect_once() -> Test {
     let cluster = Cluster::start().await;
     let leader = cluster.leader().await;
     let before = cluster.write(leader, "first").await?.revision;
-    cluster.nodes[&leader].disturb(regent_raft::Disturbance {
-        stall: std::time::Duration::from_millis(50),
-        is_refused: true,
-    });
+    cluster.nodes[&leader].disturb(regent_raft::Disturbance::Refusal(
+        std::time::Duration::from_millis(200),
+    ));
     // More than one batch. A second evaluation after an installed first one would find its user.
     let names: Vec<String> = (0..600).map(|n| format!("user-{n}")).collect();
     let writes = names.iter().map(|name| cluster.write(leader, name));

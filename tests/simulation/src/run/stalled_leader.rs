@@ -42,10 +42,7 @@ impl Simulation {
         // The next write is the expiry.
         let stall_ms = self.rng.random_range(STALL_MS);
         if let Some(node) = self.cluster.node(first) {
-            node.disturb(Disturbance {
-                stall: Duration::from_millis(stall_ms),
-                is_refused: false,
-            });
+            node.disturb(Disturbance::Stall(Duration::from_millis(stall_ms)));
         }
         let stall_end = self.now + TTL_MS + stall_ms;
         self.run_for(TTL_MS + 500)?;
