@@ -10,8 +10,6 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::store::tables::{AnyRecord, EventKind};
-
 /// An invariant that can be broken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Fault {
@@ -143,7 +141,7 @@ mod seeding {
 
     use regent_types::TemplateName;
 
-    use super::{AnyRecord, EventKind, Fault, HomeFault};
+    use super::{Fault, HomeFault};
 
     /// A rule panics after it has applied a template with this name, or has begun to end a session with it.
     pub const PANICKING_NAME: &str = "rule-panics";
@@ -188,18 +186,6 @@ mod seeding {
         Some(PART_BYTES.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0)
     }
 
-    /// Panics at the events that [`PANICKING_NAME`] describes.
-    pub(crate) fn panic_at(kind: EventKind, record: &AnyRecord) {
-        let name = match (kind, record) {
-            (EventKind::TemplateApplied, AnyRecord::Template(template)) => template.name.as_str(),
-            (EventKind::SessionState, AnyRecord::Session(session)) if session.state.is_ending() => {
-                session.name.as_str()
-            }
-            _ => return,
-        };
-        assert_ne!(name, PANICKING_NAME, "a test has asked for this panic");
-    }
-
     /// Makes steps of the wall clocks by more than a day count as time that has passed. A correction would move all deadlines.
     pub fn start_time_lapse() {
         TIME_LAPSE.store(true, Ordering::SeqCst);
@@ -231,14 +217,6 @@ pub use seeding::{
     HOME_FAULT, PANICKING_NAME, be_next_version, breaks, is_next_version, is_time_lapse, needs_next_level,
     part_bytes, seed, seeded, set_part_bytes, start_time_lapse,
 };
-
-#[cfg(any(test, feature = "testing"))]
-pub(crate) use seeding::panic_at;
-
-/// Panics at certain events: never in this build.
-#[cfg(not(any(test, feature = "testing")))]
-#[inline]
-pub(crate) const fn panic_at(_: EventKind, _: &AnyRecord) {}
 
 /// Returns true if this fault of homes is active: never in this build.
 #[cfg(not(any(test, feature = "testing")))]

@@ -14,15 +14,14 @@ use regent_types::{HomeId, Revision};
 
 pub(crate) use self::journal::Journal;
 use crate::actor::Actor;
-use crate::faults;
 use crate::meta::Leadership;
 use crate::outcome::Rejection;
 use crate::policy::{self, Permission};
 use crate::record::{Charge, Timestamp, Usage};
 use crate::state::State;
-use crate::store::changes::NewUsage;
 use crate::store::idempotency::RecordedResult;
 use crate::store::tables::{AnyKey, AnyRecord, EventKind, Writable};
+use crate::usage::NewUsage;
 
 /// An operation that is being evaluated.
 pub(crate) struct Txn<'a> {
@@ -165,7 +164,8 @@ impl<'a> Txn<'a> {
 
     /// Appends an event.
     pub(crate) fn emit(&mut self, kind: EventKind, record: AnyRecord, reason: &str) {
-        faults::panic_at(kind, &record);
+        #[cfg(any(test, feature = "testing"))]
+        panic_if_asked(kind, &record);
         self.journal.emit(&self.actor, kind, record, reason);
     }
 
@@ -198,4 +198,21 @@ impl<'a> Txn<'a> {
             self.state.set_usage(&usage);
         }
     }
+}
+
+/// Panics at the events that [`PANICKING_NAME`](crate::faults::PANICKING_NAME) describes.
+#[cfg(any(test, feature = "testing"))]
+fn panic_if_asked(kind: EventKind, record: &AnyRecord) {
+    let name = match (kind, record) {
+        (EventKind::TemplateApplied, AnyRecord::Template(template)) => template.name.as_str(),
+        (EventKind::SessionState, AnyRecord::Session(session)) if session.state.is_ending() => {
+            session.name.as_str()
+        }
+        _ => return,
+    };
+    assert_ne!(
+        name,
+        crate::faults::PANICKING_NAME,
+        "a test has asked for this panic"
+    );
 }

@@ -87,3 +87,10 @@ pub struct Charge<'a> {
     pub(crate) user_id: UserId,
     pub(crate) agent: Option<&'a AgentId>,
 }
+
+/// The usage of an agent or user after a change.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum NewUsage {
+    Agent(AgentId, Usage),
+    User(UserName, Usage),
+}

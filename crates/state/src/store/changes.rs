@@ -5,13 +5,14 @@
 
 use std::sync::Arc;
 
-use regent_types::{AgentId, CommandId, HomeId, Revision, TokenId, UserName};
+use regent_types::{CommandId, HomeId, Revision, TokenId};
 use serde::{Deserialize, Serialize};
 
 use super::idempotency::RecordedResult;
 use super::tables::{AnyKey, AnyRecord, EventKind};
 use crate::outcome::Applied;
-use crate::record::{Session, Usage};
+use crate::record::Session;
+use crate::usage::NewUsage;
 
 /// Position in [`ChangeSet::puts`].
 pub(crate) type PutIndex = usize;
@@ -53,12 +54,6 @@ pub(crate) enum ManifestSource {
     /// The session of the same name.
     Session,
     Template,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum NewUsage {
-    Agent(AgentId, Usage),
-    User(UserName, Usage),
 }
 
 /// Result for an idempotency key. All variants but the first stand for the [`Outcome`](crate::Outcome) of the same name.

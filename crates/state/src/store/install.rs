@@ -8,7 +8,7 @@
 use std::sync::Arc;
 
 use super::changes::{
-    ChangeSet, EventRecord, ManifestSource, NewEvent, NewResult, NewUsage, Put, PutIndex, digest_after,
+    ChangeSet, EventRecord, ManifestSource, NewEvent, NewResult, Put, PutIndex, digest_after,
 };
 use super::codec::{self, CodecError};
 use super::events::{EVENT_RETENTION_MS, MAX_EVENT_BYTES, MAX_EVENTS};
@@ -20,6 +20,7 @@ use crate::level::check_level;
 use crate::outcome::{Applied, Outcome};
 use crate::state::State;
 use crate::time::{Correct as _, Correction, Timestamp};
+use crate::usage::NewUsage;
 
 /// Maximum number of old events that one change set drops, so that the first write after a long pause is not slow.
 const MAX_DROPPED_EVENTS: usize = 1_000;

@@ -9,12 +9,12 @@ use imbl::OrdMap;
 use regent_types::{Code, Revision};
 use serde::{Deserialize, Serialize};
 
-use super::changes::NewUsage;
 use super::index::Indexes;
 use super::index::load::Load;
 use super::record::Record;
 use crate::record;
 use crate::time::{Correct, Correction};
+use crate::usage::NewUsage;
 
 /// Declares the tables. Each line is `Kind(Type) in table [, getter]: "noun", error code [, index update];`.
 macro_rules! tables {

@@ -10,10 +10,9 @@ use crate::actor::Actor;
 use crate::outcome::{Applied, Outcome};
 use crate::record::Session;
 use crate::state::State;
-use crate::store::changes::{
-    ChangeSet, EventRecord, ManifestSource, NewEvent, NewResult, NewUsage, Put, PutIndex,
-};
+use crate::store::changes::{ChangeSet, EventRecord, ManifestSource, NewEvent, NewResult, Put, PutIndex};
 use crate::store::tables::{AnyKey, AnyRecord, EventKind};
+use crate::usage::NewUsage;
 
 /// The writes of one transaction.
 #[derive(Debug, Default)]
