@@ -49,33 +49,31 @@ async fn large_entries_are_purged_by_their_size() -> Test {
         ..SnapshotPolicy::default()
     };
     let mut cluster = Cluster::start_with(policy).await;
-    let absent = cluster.follower().await;
-    cluster.stop_node(absent).await;
+    // A leader postpones a purge while it sends those entries. A follower does not.
+    let follower = cluster.follower().await;
     let leader = cluster.leader().await;
     // The third snapshot shows that the purge after the second one was requested.
     for round in 0..3 {
-        let before = cluster.snapshots(leader);
+        let before = cluster.snapshots(follower);
         let mut request = make_user(&format!("large{round}"));
         if let Operation::CreateUser(user) = &mut request.operation {
             user.password_hash = Some("x".repeat(10_000));
         }
         cluster.nodes[&leader].propose(&request, soon()).await?.applied?;
         until("a snapshot", || {
-            let mut now = cluster.snapshots(leader).into_iter();
+            let mut now = cluster.snapshots(follower).into_iter();
             now.find(|snapshot| !before.contains(snapshot))
         })
         .await;
     }
 
-    // With the default policy, the node takes no snapshot itself.
-    let mut options = cluster.options(absent);
-    options.snapshots = SnapshotPolicy::default();
-    cluster.nodes.insert(absent, start(options).await?);
-    cluster.converge().await;
-    assert!(
-        !cluster.snapshots(absent).is_empty(),
-        "the leader still had all entries"
-    );
+    // Only a node that has purged its log needs its snapshots.
+    cluster.stop_node(follower).await;
+    for snapshot in cluster.snapshots(follower) {
+        fs::remove_file(snapshot)?;
+    }
+    let refused = format!("{:?}", start(cluster.options(follower)).await);
+    assert!(refused.starts_with("Err(Snapshots(Unreachable"), "{refused}");
     Ok(())
 }
 
