@@ -44,12 +44,12 @@ upgrade-test OLD NEW="target/debug/regent":
 
 # Simulate clusters with random faults: `just simulate --seeds 1000`, or one of them again: `just simulate --seed 17`.
 simulate *ARGS:
-    cargo run --release --locked -p regent-simulation --bin simulate -- {{ARGS}}
+    cargo run --release --locked -p regent-simulation --features testing --bin simulate -- {{ARGS}}
 
 # Simulate each tolerable fault on slow disks and networks, and check that it costs no lease and no working leader.
 simulate-availability *ARGS="--seeds 10":
     for environment in 0:0 300:0 20:100 0:200 300:200 1000:0 1000:200; do \
-        cargo run --release --locked -p regent-simulation --bin simulate -- --availability $environment {{ARGS}} || exit; \
+        cargo run --release --locked -p regent-simulation --features testing --bin simulate -- --availability $environment {{ARGS}} || exit; \
     done
 
 # Run the property tests with new random seeds, and stop at the first failure.

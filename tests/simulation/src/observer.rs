@@ -10,6 +10,8 @@ use crate::network::Host;
 
 /// Name of the checker for nodes that exit unexpectedly.
 pub const UNEXPECTED_EXIT: &str = "nodes do not exit unexpectedly";
+/// Name of the checker for change sets that were installed without their parent.
+pub const NO_GAPS: &str = "revisions have no gaps";
 
 /// Number of entries after which the records of a node are compared again.
 const TABLES_INTERVAL: u64 = 32;
@@ -86,6 +88,7 @@ impl Observer {
             // Comparing all records is slow. Do it after a start, which loads a snapshot, and from time to time.
             let reads_tables = last == 0 || index / TABLES_INTERVAL > last / TABLES_INTERVAL;
             self.compare(index, &view.state, id, reads_tables)?;
+            self.check_gap(index)?;
             self.time(index, view.state.log_time(), id)?;
         }
         Ok(())
@@ -99,6 +102,22 @@ impl Observer {
         if reads_tables && !known.is_replica_of(state) {
             let what = format!("the nodes {other} and {node} have different records at index {index}");
             return Err(Violation::new(digest::CHECKER, what));
+        }
+        Ok(())
+    }
+
+    /// Checks that each revision up to the state at `index` has at least one entry of the log.
+    fn check_gap(&self, index: u64) -> Result<(), Violation> {
+        let states = self.states.range(..=index).rev();
+        let mut revisions = states.map(|(index, (_, state))| (*index, state.revision().0));
+        let (Some((_, revision)), Some((earlier_index, earlier))) = (revisions.next(), revisions.next())
+        else {
+            return Ok(());
+        };
+        if revision > earlier + (index - earlier_index) {
+            let what =
+                format!("index {earlier_index} has revision {earlier}, and index {index} has {revision}");
+            return Err(Violation::new(NO_GAPS, what));
         }
         Ok(())
     }

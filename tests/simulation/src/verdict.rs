@@ -21,6 +21,8 @@ pub const SESSION_RECORDS: &str = "session records match the targets";
 pub const ONE_EFFECT: &str = "repeated requests have one effect";
 /// Name of the checker for the tokens that exclusive sessions get.
 pub const FENCING_TOKENS: &str = "fencing tokens of sessions grow";
+/// Name of the checker for records that contradict each other.
+pub const CONSISTENT_STATE: &str = "records and indexes agree";
 /// Name of the checker for panics.
 pub const PANICS: &str = "no code panics";
 
@@ -55,6 +57,8 @@ pub fn check_history(
         return Err(Violation::new(RECOVERY, "node 1 is not running at the end"));
     };
     let view = node.view();
+    let consistency = view.state.check();
+    consistency.map_err(|what| Violation::new(CONSISTENT_STATE, what))?;
     check_sessions(history, &view)?;
     check_quotas(&view)?;
     check_watches(history, &view)

@@ -94,9 +94,8 @@ async fn create(context: &ClientContext, client: &mut Client, key: &str, rng: &m
                 history.over_quota += 1;
                 // The quota does not matter any longer: a retry must return the session that was created before.
                 if let Some(before) = &found {
-                    let what = format!(
-                        "{now}: {key} created {before}, and the schedule_dial was rejected by the quota"
-                    );
+                    let what =
+                        format!("{now}: {key} created {before}, and its retry was rejected by the quota");
                     history.duplicates.push(what);
                 }
                 break;

@@ -5,8 +5,8 @@
 
 use std::process::Command;
 
-use regent_history::{digest, effects, lease, monotonic, register, watch};
-use regent_simulation::observer::UNEXPECTED_EXIT;
+use regent_history::{digest, effects, lease, monotonic, register};
+use regent_simulation::observer::{NO_GAPS, UNEXPECTED_EXIT};
 use regent_simulation::verdict::{ONE_EFFECT, PANICS};
 
 use crate::seeds::{simulate, text};
@@ -95,8 +95,7 @@ fn second_copy_of_an_exclusive_session_is_detected() {
 #[test]
 #[ignore = "minutes: tests/suites/run.sh consensus"]
 fn set_without_its_parent_is_detected() {
-    let by = [register::CHECKER, watch::CHECKER, UNEXPECTED_EXIT, PANICS];
-    assert_detected("parent-unchecked", 60, 20, &by);
+    assert_detected("parent-unchecked", 60, 20, &[NO_GAPS]);
 }
 
 #[test]
