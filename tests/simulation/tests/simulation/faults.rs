@@ -115,7 +115,13 @@ fn expiry_that_a_later_leadership_appends_is_detected() {
 #[test]
 #[ignore = "minutes: tests/suites/run.sh consensus"]
 fn snapshot_between_parts_is_detected() {
-    assert_detected("snapshot-between-parts", 60, 20, &[digest::CHECKER]);
+    // The node finds all later sets void, so its log time also stays behind.
+    assert_detected(
+        "snapshot-between-parts",
+        60,
+        20,
+        &[digest::CHECKER, monotonic::CHECKER],
+    );
 }
 
 #[test]
