@@ -112,3 +112,26 @@ async fn receive(stream: &mut Stream) -> io::Result<Bytes> {
     stream.reader.read_exact(&mut frame).await?;
     Ok(frame.into())
 }
+
+#[cfg(test)]
+mod tests {
+    use regent_golden::Examples;
+    use serde::Serialize;
+    use serde::de::DeserializeOwned;
+
+    use super::*;
+
+    /// Nodes of the previous version read these messages during an upgrade.
+    #[test]
+    fn messages_keep_their_bytes() {
+        fn add<T: Serialize + DeserializeOwned>(examples: &mut Examples, name: &str) {
+            let encode = |value: &T| serde_json::to_vec(value).ok();
+            examples.add(name, encode, |bytes| serde_json::from_slice(bytes).unwrap());
+        }
+
+        let mut examples = Examples::default();
+        add::<FileRequest>(&mut examples, "request");
+        add::<Result<(), StoreError>>(&mut examples, "result");
+        examples.assert_golden(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/files.txt"));
+    }
+}
