@@ -71,7 +71,7 @@ pub struct SnapshotPolicy {
     /// Number of entries kept before the snapshot, so that a slightly lagging follower does not need the
     /// snapshot. If this is at least `every`, an older snapshot can replace a damaged newest one.
     pub keep: u64,
-    /// After each this many bytes of entries, a snapshot is taken, and the log is purged up to the previous such snapshot. So an older
+    /// Bytes of entries after which a snapshot is taken, and the log is purged up to the previous such snapshot. So an older
     /// snapshot can still replace a damaged one. The count begins at each start.
     pub every_bytes: u64,
 }

@@ -73,7 +73,7 @@ fn split_at(part_bytes: usize, set: u64, mut changes: Bytes) -> impl Iterator<It
     })
 }
 
-/// The first parts of a set whose last part is not applied yet.
+/// The applied parts of a set, until its last part follows.
 #[derive(Debug, Default)]
 pub(crate) struct IncompleteSet(Vec<Part>);
 

@@ -1,7 +1,7 @@
 //! Events: one per record that an operation changed, in order.
 //!
 //! Change sets carry the events, so they have the same ids everywhere, and a client can resume its watch on any node. The node's
-//! own components (dispatcher, reconcilers) learn from them what has changed. Each node drops old events by itself.
+//! own components (dispatcher, reconcilers) learn from them what has changed. Old events are dropped locally.
 
 use std::fmt;
 

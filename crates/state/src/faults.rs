@@ -143,7 +143,7 @@ mod seeding {
 
     use super::{Fault, HomeFault};
 
-    /// A rule panics after it has applied a template with this name, or has begun to end a session with it.
+    /// A rule panics after it has applied a template with this name, or while it ends a session with it.
     pub const PANICKING_NAME: &str = "rule-panics";
 
     /// Creating a template with this name simulates an operation of the next version.

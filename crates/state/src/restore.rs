@@ -219,7 +219,7 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
     let awaited_stores = txn.state().stores_to_await(plan.recovery_key.as_ref());
     let mut cluster = old.clone();
     cluster.id = plan.cluster.clone();
-    // The only member runs this program, whose rules may need all its fields.
+    // The only member runs this program, and its rules may need all its fields.
     cluster.feature_level = supported_level();
     // The operator's key may be from after the backup. Only with that can the cluster read the later saves.
     if let Some(given) = &plan.recovery_key

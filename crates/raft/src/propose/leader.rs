@@ -291,7 +291,8 @@ mod tests {
     async fn proposals_without_result_have_an_unknown_outcome() {
         let one_failure = stream::unfold(0, |n| async move { (n == 0).then_some((Err(()), 1)) });
         let permits = Arc::new(Semaphore::new(3));
-        let (mut proposals, mut responses) = (Vec::new(), Vec::new());
+        let mut proposals = Vec::new();
+        let mut responses = Vec::new();
         for _ in 0..3 {
             let (reply, response) = oneshot::channel();
             proposals.push(EvaluatedProposal {

@@ -43,7 +43,7 @@ impl Turns {
                 continue;
             };
             let next = (session.name.clone(), new_command());
-            // A session whose placement fails must not hold up the others.
+            // One failed placement must not hold up the others.
             if let Some(after) = try_out(&trial, log_now, Operation::PlaceQueued(vec![next.clone()])) {
                 trial = after;
                 placed.push(next);

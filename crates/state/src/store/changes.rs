@@ -56,7 +56,7 @@ pub(crate) enum ManifestSource {
     Template,
 }
 
-/// Result for an idempotency key. All variants but the first stand for the [`Outcome`](crate::Outcome) of the same name.
+/// Result for an idempotency key. All variants but the first mean the [`Outcome`](crate::Outcome) of the same name.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum NewResult {
     Whole(Applied),
@@ -80,7 +80,7 @@ pub(crate) enum EventRecord {
     Whole(AnyRecord),
 }
 
-/// Returns the digest of a state whose last change set has these bytes. They contain the previous digest.
+/// Returns the digest of the state after the change set with these bytes. They contain the previous digest.
 pub(crate) fn digest_after(changes: &[u8]) -> u64 {
     xxhash_rust::xxh3::xxh3_64(changes)
 }

@@ -19,7 +19,7 @@ use crate::usage::NewUsage;
 pub(crate) struct Journal {
     /// Keys that were put or removed, each with its record from before the transaction.
     written: BTreeMap<AnyKey, Option<AnyRecord>>,
-    /// Agents and users whose usage has changed.
+    /// Agents and users with a new usage.
     charged: BTreeSet<AnyKey>,
     /// Idempotency keys that were put or removed.
     results: BTreeSet<[u8; 16]>,

@@ -1,4 +1,4 @@
-//! Runs the operations that change all sessions of an agent or user at once. The leader answers no other write meanwhile.
+//! Runs the operations that change all sessions of an agent or user at once. Other writes wait for them.
 //!
 //! A change set must grow only in proportion to the sessions. So must the time, which no test can assert. To see it:
 //!
@@ -107,7 +107,7 @@ fn cases(sessions: usize, kind: &str) -> Vec<(&'static str, State, Meta, Operati
     cases
 }
 
-/// Returns a cluster whose agent `a` runs sessions with saved homes. Agent `b` has room for all of them.
+/// Returns a cluster in which agent `a` runs sessions with saved homes. Agent `b` has room for all of them.
 fn full_agent(sessions: usize, kind: &str) -> World {
     let mut world = World::new();
     world.is_unchecked = true;

@@ -1,6 +1,6 @@
 //! Checks that an expiry which a leader has evaluated in one term does not end a lease in a later one.
 //!
-//! The leader stalls between the evaluation and the append. Meanwhile another node leads, and renews the lease. Renewals are not in
+//! The leader stalls between the evaluation and the append. During that time another node leads, and renews the lease. Renewals are not in
 //! the log, so the state is still the parent of the expiry when the first node leads again. Random faults hardly cause this, because
 //! their clients write all the time.
 

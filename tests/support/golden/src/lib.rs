@@ -22,7 +22,7 @@ use crate::generator::{Choices, generate};
 #[derive(Debug, Default)]
 pub struct Examples {
     lines: BTreeSet<String>,
-    /// Rust types of the enums whose variants have examples.
+    /// Rust types of the enums that already have examples.
     covered: BTreeSet<&'static str>,
 }
 
