@@ -106,7 +106,12 @@ bench-counts:
 
 # Measure the memory that a node needs for each session.
 bench-memory:
-    cargo run --release --locked -p regent-memory --features jemalloc
+    cargo run --release --locked -p regent-states --bin memory --features jemalloc
+
+# Measure the longest wait of a write while an agent with 5,000 sessions and aged homes is lost.
+bench-lost-agent:
+    cargo build --release --locked -p regent -p regent-states
+    benches/lost_agent.py --regent target/release/regent --aged-homes target/release/aged_homes
 
 # Build the documentation as a site in target/site/html, and check its links; needs micromamba.
 docs:

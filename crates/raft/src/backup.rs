@@ -50,6 +50,11 @@ impl Backup {
         &self.state
     }
 
+    /// Returns the state for changes. Benchmarks create large clusters this way.
+    pub fn state_mut(&mut self) -> &mut State {
+        &mut self.state
+    }
+
     /// Returns a summary.
     pub fn info(&self) -> Summary {
         self.state.summary()

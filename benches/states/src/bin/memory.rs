@@ -4,11 +4,10 @@
 
 #![allow(clippy::expect_used, clippy::print_stdout)]
 
-mod sessions;
-
 use std::process::Command;
 
-use sessions::{Labelling, running_sessions};
+use regent_state::record::{Capabilities, Choices, Tags};
+use regent_states::{Builder, name};
 
 /// The allocator of images and releases.
 #[cfg(feature = "jemalloc")]
@@ -30,12 +29,22 @@ const VARIANTS: [(&str, &str, Labelling); 3] = [
     ),
 ];
 
+/// Tags of the sessions.
+#[derive(Debug, Clone, Copy)]
+enum Labelling {
+    None,
+    /// The same 256 bytes for all sessions.
+    Equal,
+    /// 256 bytes that differ in each session.
+    Distinct,
+}
+
 fn main() {
     let arguments: Vec<String> = std::env::args().collect();
     let selected = |(name, ..): &&(&str, &str, Labelling)| arguments.iter().any(|given| given == name);
     if let Some((_, description, labelling)) = VARIANTS.iter().find(selected) {
         let before = resident_bytes();
-        let state = running_sessions(SESSIONS, *labelling);
+        let state = running_sessions(*labelling);
         let per_session = (resident_bytes() - before) / SESSIONS;
         println!("{description}: {per_session} bytes each");
         drop(state);
@@ -46,6 +55,23 @@ fn main() {
         let status = Command::new(program).arg(name).status();
         assert!(status.expect("this program can run").success());
     }
+}
+
+fn running_sessions(labelling: Labelling) -> Builder {
+    let mut builder = Builder::new_cluster();
+    let agent = builder.connect_agent("agent", Capabilities::default());
+    for number in 0..SESSIONS {
+        let own = match labelling {
+            Labelling::None => None,
+            Labelling::Equal => Some(0),
+            Labelling::Distinct => Some(number),
+        };
+        let tags = own.map_or_else(Tags::default, |own| {
+            (0..4).map(|part| format!("{part}{own:063}")).collect()
+        });
+        builder.start_session(&agent, number, name("admin"), tags, Choices::default());
+    }
+    builder
 }
 
 fn resident_bytes() -> usize {
