@@ -19,6 +19,7 @@ use crate::log::LogProgress;
 use crate::machine::{PublishedState, Raft};
 use crate::membership::identity::NodeIdentity;
 use crate::membership::member_table::MemberTable;
+use crate::offload::Offload;
 use crate::timing::Timing;
 use crate::transport::peers::Peers;
 
@@ -59,6 +60,7 @@ pub(crate) struct NodeContext {
     /// openraft; set once the cluster is formed.
     pub(crate) raft: SetOnce<Raft>,
     pub(crate) log: LogProgress,
+    pub(crate) offload: Offload,
     pub(crate) published: PublishedState,
     pub(crate) heartbeats: Heartbeats,
     pub(crate) leadership: watch::Sender<LeadershipView>,

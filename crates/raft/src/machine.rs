@@ -17,6 +17,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use arc_swap::ArcSwap;
+use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
@@ -33,7 +34,7 @@ use crate::config::{
 use crate::health::digest::Checkpoints;
 use crate::log::Log;
 use crate::offload::Offload;
-use crate::parts::IncompleteSet;
+use crate::parts::{IncompleteSet, MAX_PART_BYTES};
 use crate::snapshot::{SnapshotError, SnapshotFile, SnapshotStore, is_due};
 
 /// openraft with Regent's types and state machine.
@@ -191,7 +192,7 @@ impl StateMachine {
     }
 
     /// Applies one entry. Returns a result if it completes a change set.
-    fn apply_one(&mut self, entry: Entry) -> Result<Option<Installation>, io::Error> {
+    async fn apply_one(&mut self, entry: Entry) -> Result<Option<Installation>, io::Error> {
         let index = entry.log_id.index;
         let mut installation = None;
         match entry.payload {
@@ -208,7 +209,7 @@ impl StateMachine {
                     .applied_bytes
                     .fetch_add(part.body.len() as u64, Relaxed);
                 if let Some(changes) = self.incomplete.add(part) {
-                    installation = Some(self.install(index, &changes)?);
+                    installation = Some(self.install(index, changes).await?);
                 }
             }
         }
@@ -225,8 +226,18 @@ impl StateMachine {
         Ok(installation)
     }
 
-    fn install(&mut self, index: u64, changes: &[u8]) -> Result<Installation, io::Error> {
-        let installation = self.state.install(changes).map_err(|error| {
+    async fn install(&mut self, index: u64, changes: Bytes) -> Result<Installation, io::Error> {
+        let result = if changes.len() <= MAX_PART_BYTES {
+            self.state.install(&changes)
+        } else {
+            // It may take seconds, in which the runtime must still answer heartbeats.
+            let mut state = self.state.clone();
+            let installed = self.offload.run(move || (state.install(&changes), state));
+            let (result, state) = installed.await?;
+            self.state = state;
+            result
+        };
+        let installation = result.map_err(|error| {
             let what = format!("cannot install the change set at index {index}: {error}");
             io::Error::new(io::ErrorKind::InvalidData, what)
         })?;
@@ -287,7 +298,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 Some(Err(error)) => break Err(error),
                 Some(Ok(item)) => item,
             };
-            match self.apply_one(entry) {
+            match self.apply_one(entry).await {
                 Ok(reply) => responses.extend(responder.map(|responder| (responder, reply))),
                 Err(error) => break Err(error),
             }

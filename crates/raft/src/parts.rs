@@ -12,7 +12,7 @@ use regent_state::faults;
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of a part in bytes. Bounds what one entry adds to a replication request.
-const MAX_PART_BYTES: usize = 256 * 1024;
+pub(crate) const MAX_PART_BYTES: usize = 256 * 1024;
 
 /// The data of a log entry: an encoded change set, or a piece of one.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

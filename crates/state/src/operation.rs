@@ -482,6 +482,25 @@ pub enum Operation {
 }
 
 impl Operation {
+    /// Returns true for the frequent operations that never change many records. Any other one may take seconds to evaluate.
+    pub fn is_small(&self) -> bool {
+        match self {
+            // A host lease decides about all exclusive sessions of its agent.
+            Self::AcquireLease { name, .. }
+            | Self::ReleaseLease { name, .. }
+            | Self::Campaign(Campaign { name, .. }) => name.host().is_none(),
+            Self::CreateSession(_)
+            | Self::PatchSession(_)
+            | Self::DeleteSession(_)
+            | Self::ReportSession(_)
+            | Self::CreateCommand(_)
+            | Self::CommandSent { .. }
+            | Self::CommandAcked(_)
+            | Self::CommandCompleted { .. } => true,
+            _ => false,
+        }
+    }
+
     /// Calls the handler of the operation.
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Applied {
         match self {

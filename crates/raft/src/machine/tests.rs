@@ -15,8 +15,8 @@ use openraft::raft::{
 };
 use openraft::storage::RaftLogStorage;
 use openraft::testing::log::{StoreBuilder, Suite};
-use regent_state::operation::{InitCluster, PutTemplate};
-use regent_state::record::{Manifest, Needs, TemplateSettings};
+use regent_state::operation::{CreateUser, InitCluster, PutTemplate};
+use regent_state::record::{Manifest, Needs, Quota, Role, TemplateSettings};
 use regent_state::{Caller, Draft, Leadership, Meta, Operation, Request};
 use regent_types::{ClusterId, NodeId, TemplateName, UserName};
 use tempfile::TempDir;
@@ -111,17 +111,17 @@ pub(crate) fn request(number: u64, len: usize) -> Request {
 
 /// Returns the change sets of all requests, in order.
 fn sets(len: usize) -> impl Iterator<Item = Part> {
+    sets_of((1..).map(move |number| request(number, len)))
+}
+
+fn sets_of(requests: impl IntoIterator<Item = Request>) -> impl Iterator<Item = Part> {
     let mut draft = Some(Draft::of(&State::new()));
-    (1..).map(move |number| {
+    (1..).zip(requests).map(move |(number, request)| {
         let meta = Meta {
             leadership: Leadership::default(),
             at: 1_000 + number,
         };
-        let (next, evaluation) = draft
-            .take()
-            .unwrap()
-            .evaluate(&meta, &request(number, len))
-            .unwrap();
+        let (next, evaluation) = draft.take().unwrap().evaluate(&meta, &request).unwrap();
         draft = Some(next);
         Part::whole(evaluation.changes)
     })
@@ -202,6 +202,39 @@ async fn snapshot_and_replay_give_equal_states() {
             .iter()
             .eq(published.checkpoints().sets.range(4..))
     );
+}
+
+/// With a log on disk, another thread installs such a set.
+#[tokio::test]
+async fn large_set_takes_effect_with_its_last_part() {
+    let _alone = crate::log::ONE_SLED.lock().await;
+    let (_data, _log, mut machine) = OnDisk.build().await.unwrap();
+    let init = request(1, 0);
+    let large = Request {
+        operation: Operation::CreateUser(CreateUser {
+            name: UserName::new("large").unwrap(),
+            password_hash: Some("x".repeat(2 * MAX_PART_BYTES)),
+            role: Role::User,
+            quota: Quota::default(),
+        }),
+        ..init.clone()
+    };
+    let parts = sets_of([init, large]);
+    let parts = parts.flat_map(|whole| crate::parts::split(0, whole.body));
+    let mut log: Vec<_> = (1..)
+        .zip(parts)
+        .map(|(index, part)| entry(index, Payload::Normal(part)))
+        .collect();
+    assert_eq!(log.len(), 4);
+    let last = log.pop();
+
+    apply(&mut machine, log).await.unwrap();
+    assert_eq!(machine.published.load().revision, Revision(1));
+    assert_eq!(index_of(machine.meta().last_log_id), 1);
+
+    apply(&mut machine, last).await.unwrap();
+    assert_eq!(machine.published.load().revision, Revision(2));
+    assert_eq!(index_of(machine.meta().last_log_id), 4);
 }
 
 #[tokio::test]

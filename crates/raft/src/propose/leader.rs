@@ -32,6 +32,7 @@ use crate::context::NodeContext;
 use crate::gather::gather;
 use crate::health::failure_detector::LeaderState;
 use crate::machine::Raft;
+use crate::offload::Offload;
 use crate::parts::{self, Part};
 use crate::timing::HEARTBEAT_INTERVAL;
 use crate::transport::wire::{ProposeReply, Reply};
@@ -81,7 +82,9 @@ pub(super) async fn run(proposals: &Proposals, mut queue: mpsc::Receiver<Pending
             leadership: pipeline.leadership,
             at: proposals.clock.stamp(),
         };
-        let batch = pipeline.evaluate(draft, &meta, &mut waiting);
+        let batch = pipeline
+            .evaluate(context.offload, draft, meta, &mut waiting)
+            .await;
         pipeline.append(context, raft, batch).await;
     }
 }
@@ -89,6 +92,27 @@ pub(super) async fn run(proposals: &Proposals, mut queue: mpsc::Receiver<Pending
 fn refuse(waiting: &mut VecDeque<PendingProposal>, reply: &ProposeReply) {
     for pending in waiting.drain(..) {
         pending.answer(reply.clone());
+    }
+}
+
+/// Evaluates one request. Unless it is small, another thread does that, so that the runtime can still send heartbeats.
+async fn evaluate(
+    offload: Offload,
+    draft: Draft,
+    meta: Meta,
+    request: Request,
+) -> Result<(Draft, Evaluation), ProposeReply> {
+    let offload = if request.operation.is_small() {
+        Offload::InPlace
+    } else {
+        offload
+    };
+    match offload.run(move || draft.evaluate(&meta, &request)).await {
+        Ok(Ok(evaluated)) => Ok(evaluated),
+        Ok(Err(EvaluationError::NeedsUpgrade)) => Err(ProposeReply::NeedsUpgrade),
+        Ok(Err(EvaluationError::Panicked(operation))) => Err(ProposeReply::Panicked(operation)),
+        // The runtime is shutting down.
+        Err(_) => Err(ProposeReply::NotLeader),
     }
 }
 
@@ -150,7 +174,13 @@ impl Pipeline {
     }
 
     /// Evaluates the waiting proposals in order, until the draft must be replaced.
-    fn evaluate(&mut self, mut draft: Draft, meta: &Meta, waiting: &mut VecDeque<PendingProposal>) -> Batch {
+    async fn evaluate(
+        &mut self,
+        offload: Offload,
+        mut draft: Draft,
+        meta: Meta,
+        waiting: &mut VecDeque<PendingProposal>,
+    ) -> Batch {
         let level = draft.state().feature_level();
         let mut batch = Batch::default();
         while let Some(pending) = waiting.pop_front() {
@@ -160,13 +190,10 @@ impl Pipeline {
                 continue;
             };
             let evaluation;
-            (draft, evaluation) = match draft.evaluate(meta, &request) {
+            (draft, evaluation) = match evaluate(offload, draft, meta, request).await {
                 Ok(evaluated) => evaluated,
-                Err(error) => {
-                    pending.answer(match error {
-                        EvaluationError::NeedsUpgrade => ProposeReply::NeedsUpgrade,
-                        EvaluationError::Panicked(operation) => ProposeReply::Panicked(operation),
-                    });
+                Err(reply) => {
+                    pending.answer(reply);
                     return batch;
                 }
             };
