@@ -24,6 +24,7 @@ use regent_types::HomeId;
 use serde::{Deserialize, Serialize};
 
 use crate::faults::{self, HomeFault};
+use crate::level::FIRST_LEVEL;
 use crate::record::{Folder, Home, HomeState, Repository, Restored, Save, Saves, StateVersion};
 use crate::state::State;
 use crate::store::codec::{self, CodecError};
@@ -61,9 +62,11 @@ pub enum ManifestJob {
 }
 
 impl Manifest {
-    /// Encodes the manifest, at the feature level of the state from which it comes.
+    /// Encodes the manifest at the lowest feature level that has its values, and at most at `level`. An older version needs the
+    /// manifests when it restores the backup from before an upgrade.
     pub fn encode(&self, level: u32) -> Result<Vec<u8>, CodecError> {
-        codec::encode(level, self)
+        let lower = (FIRST_LEVEL..level).find_map(|lower| codec::encode(lower, self).ok());
+        lower.map_or_else(|| codec::encode(level, self), Ok)
     }
 
     /// Decodes the output of [`Manifest::encode`].
@@ -223,4 +226,26 @@ fn changed<'a, K: Ord, V: PartialEq>(
             value
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use regent_types::Revision;
+
+    use super::*;
+    use crate::level::LATEST_LEVEL;
+
+    #[test]
+    fn manifest_of_an_upgraded_cluster_stays_readable_for_this_version() {
+        let tombstone = Manifest {
+            id: HomeId(1),
+            version: StateVersion {
+                cluster: "c".parse().unwrap(),
+                revision: Revision(1),
+            },
+            records: None,
+        };
+        let bytes = tombstone.encode(LATEST_LEVEL + 2).unwrap();
+        assert_eq!(Manifest::decode(&bytes).unwrap(), tombstone);
+    }
 }
