@@ -260,10 +260,11 @@ fn show(cluster: &Cluster, format: Format) -> anyhow::Result<()> {
         Format::Table => {
             output::line(tolerance(cluster))?;
             output::line(format!(
-                "cluster {}, leader {}, term {}, as node {} sees it",
+                "cluster {}, leader {}, term {}, feature level {}, as node {} sees it",
                 or_dash(cluster.cluster_id.as_ref()),
                 or_dash(cluster.leader.as_ref()),
                 cluster.term,
+                cluster.feature_level,
                 cluster.node
             ))?;
             output::records(format, &cluster.members, &COLUMNS, row)?;

@@ -226,7 +226,12 @@ impl MembershipReconciler {
                 if !self.cluster.all_support(members, level).await {
                     return Err("a member does not support the feature level, or does not answer".to_owned());
                 }
-                self.write(Operation::RaiseFeatureLevel { level }).await
+                self.write(Operation::RaiseFeatureLevel { level }).await?;
+                tracing::info!(
+                    level,
+                    "raised the feature level; older versions can no longer start"
+                );
+                Ok(())
             }
             Step::RemoveDeadVoter(id) => {
                 let reason = "unreachable for longer than --remove-dead-after".to_owned();
