@@ -55,6 +55,11 @@ async fn rolling_upgrade_raises_the_feature_level_last() {
     eprintln!("{done} writes were acknowledged during the upgrade");
     assert_eq!(failed, Vec::<String>::new(), "no write fails");
 
+    // The command line is still the released one.
+    let backup = dev.path().join("newer.backup");
+    let output = dev.cli_output(&["cluster", "backup", backup.to_str().unwrap()]);
+    assert!(output.contains("intact") && backup.exists(), "{output}");
+
     // A version that does not support the feature level refuses to start and does not change the data.
     stop(&dev, 2).await;
     start(&mut dev, 2, &released[2], Version::Released);

@@ -16,7 +16,8 @@ use futures::StreamExt as _;
 use regent_client::{Client, Consistency};
 use regent_server::recovery::{
     self, FirstMember, OfflineError, Position, RecoveryCandidate, RecoveryCandidates, RecoveryKey,
-    RestoreOptions, RestoredCluster, Summary, encryption,
+    RestoreOptions, RestoredCluster, SnapshotError, Summary,
+    encryption::{self, ReadError},
 };
 use regent_types::{NodeId, Revision, Time};
 use serde::Serialize;
@@ -28,6 +29,8 @@ use crate::{input, secrets};
 
 /// A download fails after this time without data.
 const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
+/// Description of a backup with a higher feature level than this program has.
+const NEWER_CONTENT: &str = "intact; restoring it needs the version that the nodes run";
 
 const BACKUP_HELP: &str = "\
 If the cluster has a store of homes, the backup is encrypted, and a restore needs the output of
@@ -177,9 +180,12 @@ pub(crate) async fn backup(client: &Client, args: BackupArgs, format: Format) ->
     let key = encryption::new_key();
     let size = download(&client, Some(&key), &mut temporary, output).await?;
     temporary.as_file().sync_all().with_context(write_failed)?;
-    let info = encryption::read(temporary.path(), temporary.reopen()?, Some(&key))
-        .context("the downloaded backup is incomplete; no file was created")?
-        .info();
+    let info = match encryption::read(temporary.path(), temporary.reopen()?, Some(&key)) {
+        Ok(backup) => Some(backup.info()),
+        // Its checksums are right. A scheduled backup must not fail because the cluster was upgraded first.
+        Err(ReadError::Content(SnapshotError::Level(_))) => None,
+        Err(error) => return Err(error).context("the downloaded backup is incomplete; no file was created"),
+    };
     temporary
         .persist_noclobber(output)
         .map_err(|error| error.error)
@@ -190,14 +196,11 @@ pub(crate) async fn backup(client: &Client, args: BackupArgs, format: Format) ->
     let record = BackupRecord {
         file: output.clone(),
         bytes: size,
-        content: ContentRecord::new(&info),
+        content: info.as_ref().map(ContentRecord::new),
     };
     print(format, &record, || {
-        output::line(format!(
-            "created {} ({size} bytes): {}",
-            output.display(),
-            describe(&info)
-        ))
+        let content = info.as_ref().map_or(NEWER_CONTENT.to_owned(), describe);
+        output::line(format!("created {} ({size} bytes): {content}", output.display()))
     })
 }
 
@@ -530,8 +533,9 @@ fn parent(path: &Path) -> &Path {
 struct BackupRecord {
     file: PathBuf,
     bytes: usize,
+    /// `None` if this program is too old to read it.
     #[serde(flatten)]
-    content: ContentRecord,
+    content: Option<ContentRecord>,
 }
 
 #[derive(Serialize)]

@@ -14,8 +14,8 @@ pub(crate) const LATEST_LEVEL: u32 = FIRST_LEVEL;
 /// The cluster's feature level is higher than this program supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the cluster is at feature level {cluster} and this program supports levels up to {supported}: start this node with \
-     the version that the other nodes run, or a later one"
+    "the cluster is at feature level {cluster} and this program supports levels up to {supported}: use the version that \
+     its nodes run, or a later one"
 )]
 pub struct UnsupportedLevel {
     /// Feature level of the cluster.

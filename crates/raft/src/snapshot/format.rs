@@ -116,7 +116,11 @@ pub(crate) fn write(output: impl Write, state: &State, meta: &SnapshotMeta) -> i
 pub(crate) fn read(path: &Path, input: &mut impl Read) -> Result<(Header, State), SnapshotError> {
     let mut input = SnapshotReader::new(path, input);
     let header = input.header()?;
-    regent_state::check_level(header.feature_level)?;
+    if let Err(unsupported) = regent_state::check_level(header.feature_level) {
+        // An older command line can still tell an intact backup from a damaged one.
+        input.frames(|_, _, _, _| Ok(()))?;
+        return Err(unsupported.into());
+    }
     let mut unpacker = zstd::bulk::Decompressor::new().map_err(|source| SnapshotError::Io {
         path: path.to_owned(),
         what: "cannot start decompression",

@@ -200,6 +200,10 @@ fn snapshot_of_a_higher_feature_level_is_refused_and_kept() {
     bytes[18] = u8::try_from(supported_level() + 1).unwrap();
     let checksum = format::header_checksum(format::VERSION, &bytes[18..18 + length]);
     bytes[14..18].copy_from_slice(&checksum.to_le_bytes());
+    let damaged = format::read(&newest, &mut bytes.as_slice()).unwrap_err();
+    assert!(matches!(damaged, SnapshotError::Damaged { .. }), "{damaged}");
+    let (content, trailer) = bytes.split_last_chunk_mut::<12>().unwrap();
+    trailer[..4].copy_from_slice(&crc32fast::hash(content).to_le_bytes());
     fs::write(newest, bytes).unwrap();
 
     let error = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap_err();
