@@ -70,6 +70,15 @@ async fn rolling_upgrade_raises_the_feature_level_last() {
         level + 1
     );
     assert!(log.contains(&refusal), "{log}");
+    let data = dev.path().join("node-3");
+    let error = dev.cli_error(&[
+        "cluster",
+        "recover",
+        "--dry-run",
+        "--data",
+        data.to_str().unwrap(),
+    ]);
+    assert!(error.contains(&refusal) && !error.contains("repair"), "{error}");
     start(&mut dev, 2, &released[2], Version::Next);
     serves(&dev, 2).await;
 }

@@ -389,7 +389,15 @@ impl NewClusterArgs {
 
 /// Adds what to do if the data of a node cannot be used.
 fn with_recovery_hint(error: OfflineError, data: &Path) -> anyhow::Error {
-    if matches!(error, OfflineError::NoData(_) | OfflineError::NeverFormed(_)) {
+    // The data of a later version needs no repair.
+    let needs_no_hint = match &error {
+        OfflineError::NoData(_)
+        | OfflineError::NeverFormed(_)
+        | OfflineError::Snapshot(SnapshotError::Level(_) | SnapshotError::Version { .. }) => true,
+        OfflineError::Replay { source, .. } => source.kind() == std::io::ErrorKind::Unsupported,
+        _ => false,
+    };
+    if needs_no_hint {
         return error.into();
     }
     let hint = if matches!(error, OfflineError::Folder(_)) {

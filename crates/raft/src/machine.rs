@@ -22,7 +22,7 @@ use futures::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use regent_state::faults::{self, Fault};
-use regent_state::{Installation, State};
+use regent_state::{CodecError, Installation, State};
 use regent_types::Revision;
 use tokio::sync::watch;
 use tracing::{debug, info};
@@ -239,7 +239,13 @@ impl StateMachine {
         };
         let installation = result.map_err(|error| {
             let what = format!("cannot install the change set at index {index}: {error}");
-            io::Error::new(io::ErrorKind::InvalidData, what)
+            let is_newer = matches!(error, CodecError::Level(_));
+            let kind = if is_newer {
+                io::ErrorKind::Unsupported
+            } else {
+                io::ErrorKind::InvalidData
+            };
+            io::Error::new(kind, what)
         })?;
         if installation == Installation::Void {
             debug!(index, "skipped a change set whose parent was not installed");
