@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use regent_raft::View;
+use regent_raft::{ProposeError, View};
 use regent_state::{DueOperation, Leadership, Outcome};
 use regent_types::Revision;
 use tokio::time::Instant;
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::idle::IdleChecks;
 use crate::app::AppState;
-use crate::cluster::ClusterHandle;
+use crate::cluster::{ClusterError, ClusterHandle};
 use crate::ids;
 use crate::leader::service::LeaderService;
 
@@ -170,6 +170,9 @@ async fn propose(cluster: &ClusterHandle, due: DueOperation) {
             tracing::debug!(subject, "applied due operation");
         }
         Ok(Err(rejection)) => tracing::debug!(subject, %rejection, "due operation was rejected"),
+        Err(ClusterError::Propose(error @ ProposeError::Panicked(_))) => {
+            tracing::error!(subject, %error, "due operation has failed; retrying");
+        }
         Err(error) => tracing::debug!(subject, %error, "failed to propose due operation; retrying"),
     }
 }
