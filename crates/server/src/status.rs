@@ -13,6 +13,7 @@ pub(crate) mod tolerance;
 
 use std::time::Duration;
 
+use regent_raft::time::system::wall_ms;
 use regent_state::State;
 use regent_types::Time;
 use tokio::time::{Instant, sleep};
@@ -57,5 +58,6 @@ pub(crate) fn check(app: &AppState, state: &State) {
         found.extend(regent_panics::catch(|| agents::find(state, now)).unwrap_or_default());
         found.extend(regent_panics::catch(|| sessions::find(state, now)).unwrap_or_default());
     }
-    app.problems().update(found, Instant::now(), Time(now));
+    // Directly after a start, cluster time is still that of the snapshot.
+    app.problems().update(found, Instant::now(), Time(wall_ms()));
 }
