@@ -77,11 +77,14 @@ def measure(arguments, cluster):
     holder = hold_lease(arguments.regent, cluster)
     try:
         grant = cluster.api("POST", "leases/probe/acquire", {"holder": "probe", "ttlMs": 60_000})
-        renewal = {"token": grant["token"]}
+
+        def renew(_):
+            cluster.api("POST", "leases/probe/renew", {"token": grant["token"]})
+
         with ThreadPoolExecutor(3) as pool:
             loss = pool.submit(lose_agent, cluster)
             writes = pool.submit(longest_wait, lambda count: write(cluster, count), loss.done)
-            renewals = pool.submit(longest_wait, lambda _: cluster.api("POST", "leases/probe/renew", renewal), loss.done)
+            renewals = pool.submit(longest_wait, renew, loss.done)
         loss.result()
         print(f"longest wait of a write: {writes.result():.2f} s, of a renewal: {renewals.result():.2f} s")
         assert cluster.running_on("full") == 0
