@@ -18,8 +18,8 @@ use crate::options::Options;
 use crate::problems::{NodeProblems, ProblemCode};
 use crate::session_domain::SessionDomain;
 
-/// Delay with which a node uses new settings.
-const FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
+/// Delay before settings that have failed are tried again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Current names and port for browsers. Cheap to clone.
 #[derive(Clone, Default)]
@@ -65,17 +65,23 @@ impl BrowserEndpoint {
 
     /// Follows the settings of the cluster until it is dropped.
     pub(crate) async fn follow(self, node: Node, options: Arc<Options>, problems: NodeProblems) {
+        let mut revisions = node.applied();
         let mut applied = None;
         let mut has_failed = false;
         loop {
-            let access = node.view().state.browser_access().cloned();
-            if access != applied || has_failed {
+            let has_changed = node.view().state.browser_access() != applied.as_ref();
+            if has_changed || has_failed {
+                let access = node.view().state.browser_access().cloned();
                 let result = self.apply(access.as_ref(), &options).await;
                 has_failed = result.is_err();
                 problems.set(ProblemCode::BrowserPortFailing, result.err());
                 applied = access;
             }
-            tokio::time::sleep(FOLLOW_INTERVAL).await;
+            if has_failed {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            } else if revisions.changed().await.is_err() {
+                return;
+            }
         }
     }
 
