@@ -35,7 +35,7 @@ pub enum ProposeError {
         limit: usize,
     },
     /// The operation or its changes need a higher feature level than the cluster has. The write has no effect.
-    #[error("some nodes still run an older version; upgrade all nodes first")]
+    #[error("some nodes still run an older version, or are down; upgrade all nodes first")]
     NeedsUpgrade,
     /// A rule has panicked in the operation with this name. The write has no effect.
     #[error(
