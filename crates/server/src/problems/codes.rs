@@ -85,7 +85,7 @@ codes! {
         "run `regent cluster remove {id}`, add another node with `regent cluster add`, and keep the data folder for a bug \
          report";
     NodePanicked, "node_panicked", "node", Error, NONE,
-        "report this bug with the log of the node; the problem ends an hour after the last panic, or when the node restarts";
+        "report this bug with the log of the node; if a node runs another version, transfer the leadership to it; the problem ends an hour after the last panic, or when the node restarts";
     NodeJoining, "node_joining", "node", Error, MAINTENANCE,
         "read the logs of the node and of the leader, or give it up with `regent cluster remove {id}`";
     NodeLeaving, "node_leaving", "node", Error, MAINTENANCE,
