@@ -40,9 +40,9 @@ jobs:
           rust=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
           rustup toolchain install "$rust" --profile minimal --component clippy --no-self-update
           rustup default "$rust"
-      - run: cargo clippy --locked --package regent-commands --all-targets -- -D warnings
-      - run: cargo test --locked --package regent-commands
-      - run: cargo run --locked --package regent-commands --profile dist -- version
+      - run: cargo clippy --locked --package regent-cli --all-targets -- -D warnings
+      - run: cargo test --locked --package regent-cli
+      - run: cargo run --locked --package regent-cli --profile dist -- version
       - uses: actions/upload-artifact@043fb46d1a93c77aae656e7c1c64a875d1fc6a0a # v7.0.1
         with:
           name: ${{ matrix.target }}

@@ -60,7 +60,7 @@ def main(target: str, compiler: str, out: str) -> None:
     if "linux" in target:
         found = [*system_libraries(compiler), rust_library(), *crates(target, "regent", "full"), *npm_packages()]
     else:
-        found = [rust_library(), *crates(target, "regent-commands", "")]
+        found = [rust_library(), *crates(target, "regent-cli", "")]
 
     licences = PREFACE.format(version=version, target=target, glibc=GLIBC_NOTICE if "linux" in target else "")
     first_use: dict[str, str] = {}

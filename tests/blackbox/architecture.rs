@@ -55,7 +55,7 @@ fn server_modules_use_only_those_further_down() {
 /// Code of nodes or agents would break the builds for macOS and Windows.
 #[test]
 fn client_commands_link_no_node_or_agent() {
-    let portable = ["client", "commands", "dial", "panics", "stream", "tls", "types"];
+    let portable = ["cli", "client", "dial", "panics", "stream", "tls", "types"];
     for name in portable {
         let manifest = std::fs::read_to_string(root().join(format!("crates/{name}/Cargo.toml"))).unwrap();
         let tables = manifest.split("\n[").filter(|table| !table.starts_with("dev-"));

@@ -1,4 +1,4 @@
-//! `--isolation` of the process runtime, through the command line. The rules themselves are tested in `agent-process`.
+//! `--isolation` of the process runtime, through the command line. The rules themselves are tested in `runtime-process`.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;

@@ -257,7 +257,7 @@ suite_windows() {
 
 suite_year() {
   # A debug build is too slow, and only a test build can let weeks pass.
-  [ -n "${REGENT_TEST_BINARY-}" ] || cargo build --release --locked --features regent-cli/testing --target-dir target/year/build
+  [ -n "${REGENT_TEST_BINARY-}" ] || cargo build --release --locked --features regent-cli-linux/testing --target-dir target/year/build
   local live=(/usr/bin/python3 -Bu tests/suites/year/run.py "${REGENT_TEST_BINARY:-target/year/build/release/regent}")
   local arguments fault
   read -ra arguments <<< "${REGENT_TEST_CASES-}"

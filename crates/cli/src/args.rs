@@ -1,125 +1,153 @@
-//! The commands that need Linux. Each has a placeholder in the tree of [`regent_commands`].
-//!
-//! Options of `server` and `agent run` are fields of their configuration ([`crate::server::config`],
-//! [`crate::agent::config`]). Options of other commands are defined next to their implementation.
+//! The command tree of `regent`. The options of each command are defined next to its implementation.
 
-use std::path::PathBuf;
+use std::ffi::OsStr;
 
-use clap::Subcommand;
+use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-use crate::agent::config::AgentConfig;
-use crate::recovery::{self, BackupArgs, RecoverArgs, RestoreArgs};
-use crate::server::config::ServerConfig;
-use crate::{certificates, debug, dev, hold, install, internal, machine};
-
-const ABOUT: &str =
-    "Run and manage a Regent cluster, which places sessions (processes, containers or pods) on agents";
+use crate::global_options::{GlobalOptions, hide_ignored};
+use crate::linux_only::LinuxOnly;
+use crate::output::Format;
+use crate::{commands, manual};
 
 const HELP: &str = "\
 Environment variables:
-  REGENT_TOKEN  API token for commands that connect to a cluster, in place of the stored login
+  REGENT_TOKEN  API token, in place of the stored login
 
 Examples:
-  regent dev                          Start a cluster on this machine to try Regent
-  sudo regent init                    Create a cluster that further machines can join
-  regent session create demo --wait   Start a session from the template `demo`
-  regent cluster status               Show members and problems of the cluster";
+  regent login --url https://node-1:8000   Log in to a cluster
+  regent session create demo --wait        Start a session from the template `demo`
 
-/// Returns the complete command tree.
-pub(crate) fn tree() -> clap::Command {
-    let own = Command::augment_subcommands(clap::Command::new("regent"));
-    replace_placeholders(regent_commands::tree(), &own)
-        .about(ABOUT)
-        .after_help(HELP)
+Nodes and agents need the program for Linux.";
+
+/// Use and manage a Regent cluster, which places sessions (processes, containers or pods) on agents.
+#[derive(Debug, Parser)]
+#[command(name = "regent", version, propagate_version = true, after_help = HELP)]
+struct Args {
+    #[command(flatten)]
+    global: GlobalOptions,
+    #[command(subcommand)]
+    command: Command,
 }
 
-/// Puts each subcommand of `own` in the place of the placeholder with its name.
-fn replace_placeholders(tree: clap::Command, own: &clap::Command) -> clap::Command {
-    tree.mut_subcommands(|shared| match own.find_subcommand(shared.get_name()) {
-        None => shared,
-        Some(own) if shared.has_subcommands() => replace_placeholders(shared, own),
-        Some(own) => own.clone().display_order(shared.get_display_order()),
-    })
+/// Returns the command tree, with hidden placeholders for the commands that need Linux.
+pub fn tree() -> clap::Command {
+    Args::command()
+}
+
+/// Parses the command line of this process.
+pub(crate) fn parse(tree: clap::Command) -> Result<(ArgMatches, GlobalOptions), clap::Error> {
+    let matches = without_empty_variables(hide_ignored(tree)).try_get_matches()?;
+    let mut global = GlobalOptions::from_arg_matches(&matches)?;
+    // A shell evaluates their output, and would run the texts of a document as commands.
+    let is_for_shell = matches!(
+        Command::from_arg_matches(&matches),
+        Ok(Command::Login(commands::login::LoginArgs { print: true, .. })
+            | Command::Home(commands::home::Command::Key(_)))
+    );
+    if is_for_shell && matches.value_source("output") == Some(clap::parser::ValueSource::EnvVariable) {
+        global.output = Format::Table;
+    }
+    if global.quiet {
+        global.output = Format::Name;
+    }
+    Ok((matches, global))
+}
+
+/// Lets options ignore their environment variables if those are empty. Compose files pass unset variables on that way.
+fn without_empty_variables(command: clap::Command) -> clap::Command {
+    let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
+    command
+        .mut_args(|arg| {
+            if arg.get_env().is_some_and(is_empty) {
+                arg.env(None)
+            } else {
+                arg
+            }
+        })
+        .mut_subcommands(without_empty_variables)
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a complete cluster on this machine, for development.
-    Dev(dev::DevArgs),
-    /// Create a cluster, with this machine as its first one.
-    Init(machine::init::InitArgs),
-    /// Add this machine to a cluster.
-    Join(machine::join::JoinArgs),
-    /// Move everything off this machine, and remove it from its cluster.
-    Leave(machine::leave::LeaveArgs),
-    /// Run a cluster node.
-    Server(Box<ServerConfig>),
-    #[command(subcommand)]
-    Agent(AgentCommand),
-    #[command(subcommand)]
-    Template(TemplateCommand),
-    #[command(subcommand)]
-    Lease(LeaseCommand),
-    #[command(subcommand)]
-    Cluster(ClusterCommand),
-    /// Create a certificate authority (CA) for a cluster.
-    Ca(certificates::CaArgs),
-    /// Issue TLS certificates for nodes, agents and clients.
-    #[command(subcommand, alias = "certs")]
-    Cert(certificates::Command),
-    /// Collect a diagnostic bundle with secrets redacted.
-    Debug(debug::DebugArgs),
-    /// Programs that other commands start. Not for direct use.
-    #[command(hide = true)]
-    Internal {
-        #[command(subcommand)]
-        command: internal::Command,
-    },
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum AgentCommand {
-    /// Run an agent on this machine.
-    Run(Box<AgentConfig>),
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum TemplateCommand {
-    /// Install the programs that shipped templates need in sandboxes on this machine.
-    Install(install::InstallArgs),
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum LeaseCommand {
-    /// Run a program while holding a lease, and stop it if the lease is lost.
-    Hold(hold::HoldArgs),
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum ClusterCommand {
-    /// Print a new token of an admin, on the machine of a running node.
-    #[command(
-        after_help = "Needs no login, but the right to write the data folder. The audit log records it."
-    )]
-    AdminToken {
-        /// Data folder of the node.
-        #[arg(long, value_name = "DIR")]
-        data: PathBuf,
-    },
-    /// Write a backup of the complete cluster state to a file.
-    Backup(BackupArgs),
-    /// Create a new single-node cluster from a backup.
-    Restore(RestoreArgs),
-    /// Create a new single-node cluster from the data of nodes that survived a loss of quorum.
-    Recover(RecoverArgs),
-    /// List the homes in a store with their passwords for restic, without a cluster.
-    ReadStore(recovery::store::ReadStoreArgs),
+    Dev(LinuxOnly),
+    Init(LinuxOnly),
+    Join(LinuxOnly),
+    Leave(LinuxOnly),
+    Server(LinuxOnly),
+    /// Run an agent, or manage the agents of the cluster.
+    #[command(subcommand, alias = "agents")]
+    Agent(commands::agent::Command),
+    /// Create and manage sessions, the workloads that run on agents.
+    #[command(subcommand, alias = "sessions")]
+    Session(commands::session::Command),
+    /// Open a shell or run a command in a session, with OpenSSH.
+    Ssh(commands::ssh::SshArgs),
+    /// Print or install the settings with which ssh, scp, rsync, git and editors reach sessions.
+    SshConfig(commands::ssh::config::ConfigArgs),
+    /// Manage homes, which keep files from one session to the next.
+    #[command(subcommand, alias = "homes")]
+    Home(commands::home::Command),
+    /// Manage templates, which define what a session runs.
+    #[command(subcommand, alias = "templates")]
+    Template(commands::template::Command),
+    /// Inspect, cancel and retry commands sent to agents.
+    #[command(subcommand, alias = "commands")]
+    Command(commands::command::Command),
+    /// Acquire and manage leases, which are locks that expire.
+    #[command(subcommand, alias = "leases")]
+    Lease(commands::lease::Command),
+    /// Show cluster status, manage members, back up and restore.
+    #[command(subcommand, alias = "clusters")]
+    Cluster(commands::cluster::Command),
+    /// Stream cluster events.
+    #[command(alias = "event")]
+    Events(commands::events::EventsArgs),
+    /// Manage users and their quotas.
+    #[command(subcommand, alias = "users")]
+    User(commands::user::Command),
+    /// Manage API tokens and join tokens.
+    #[command(subcommand, alias = "tokens")]
+    Token(commands::token::Command),
+    /// Manage identity providers, through which users and jobs log in.
+    #[command(subcommand, alias = "providers")]
+    Provider(commands::provider::Command),
+    /// Log in to a cluster, and store the login for later commands.
+    Login(commands::login::LoginArgs),
+    /// Remove the stored login and revoke its API token.
+    Logout,
+    /// Show the user that commands act as.
+    Whoami,
+    /// List stored logins, or switch to another cluster.
+    #[command(subcommand, alias = "contexts")]
+    Context(commands::context::Command),
+    Ca(LinuxOnly),
+    Cert(LinuxOnly),
+    Debug(LinuxOnly),
+    /// Print a shell completion script.
+    Completion(manual::CompletionArgs),
+    /// Generate man pages.
+    Man(manual::ManArgs),
+    /// Print the version.
+    Version,
+    Internal(LinuxOnly),
 }
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
     #[test]
-    fn command_tree_is_valid() {
-        crate::global_options::hide_ignored(super::tree()).debug_assert();
+    fn commands_for_linux_say_so_with_any_arguments() {
+        for line in [
+            "dev",
+            "server --help",
+            "agent run --data x",
+            "lease hold a -- b -c",
+        ] {
+            let words = ["regent"].into_iter().chain(line.split(' '));
+            let matches = hide_ignored(tree()).try_get_matches_from(words).unwrap();
+            let error = Command::from_arg_matches(&matches).unwrap_err();
+            assert!(error.to_string().contains("Linux"), "{line}: {error}");
+        }
     }
 }

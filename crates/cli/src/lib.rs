@@ -1,146 +1,156 @@
-//! The command line of `regent`: one binary for nodes, agents, operators and users.
+//! The commands of `regent` that send requests to a cluster and print the response ([`commands`]).
 //!
-//! [`server`], [`agent`] and [`dev`] run services. Most other commands send requests to a cluster and print the response
-//! ([`regent_commands`]).
+//! They run on Linux, macOS and Windows, whose system calls are in `os`. On Linux, `regent-cli-linux` adds nodes, agents and the
+//! commands that work on their files. Only the items that it uses are public.
 //!
-//! Exit codes: 0 on success, 1 if a request fails or output cannot be written, 2 for a wrong command line or
-//! configuration. `lease hold` ([`hold`]) and `session exec` exit with the code of their program.
+//! Invariant: this crate links no code of nodes or agents.
 
-mod agent;
 mod args;
-mod certificates;
-mod debug;
-mod dev;
-mod hold;
-mod install;
-mod internal;
-mod lifeline;
-mod logging;
-mod machine;
-mod otlp_endpoint;
-mod process_one;
-mod recovery;
-mod server;
-mod settings;
-#[cfg_attr(not(feature = "otlp"), path = "no_traces.rs")]
-mod traces;
-mod unknown_variables;
+pub mod client_warnings;
+pub mod cluster_client;
+pub mod commands;
+mod contexts;
+mod files;
+pub mod global_options;
+pub mod input;
+pub mod join_token;
+mod linux_only;
+mod manual;
+pub mod memory_size;
+#[cfg_attr(unix, path = "os/unix.rs")]
+#[cfg_attr(windows, path = "os/windows.rs")]
+mod os;
+pub mod output;
+mod renewal;
+pub mod secrets;
+pub mod settings;
+pub mod shutdown_signals;
+mod terminal_filter;
+pub mod tokio_runtime;
+pub mod usage_error;
 
 use std::process::ExitCode;
+use std::time::Duration;
 
-use clap::FromArgMatches as _;
-use clap::error::ErrorKind;
-use regent_commands::{
-    client_warnings, cluster_client, commands, exit_code, global_options, input, join_token, memory_size,
-    output, secrets, shutdown_signals, tokio_runtime, usage_error,
-};
+use clap::{ArgMatches, FromArgMatches as _};
+use regent_client::Client;
 
-use args::{AgentCommand, ClusterCommand, Command, LeaseCommand, TemplateCommand};
-use global_options::GlobalOptions;
-use traces::Traces;
+use args::Command;
+pub use args::tree;
+use commands::{cluster, lease, session};
+pub use files::run_internal;
+use global_options::{GlobalOptions, hide_ignored};
+use usage_error::UsageError;
 
-/// Time for which an ending service waits for its threads. A stop can wait a minute for its session, and the next agent continues it.
-const BLOCKING_WORK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+/// Exit code for a failed request.
+const FAILED: u8 = 1;
+/// Exit code for a wrong command line or configuration.
+const USAGE: u8 = 2;
 
-/// Runs the command line of this process.
-pub fn main() -> ExitCode {
-    if let Some(code) = regent_agent_process::run_internal().or_else(regent_commands::run_internal) {
-        return code;
-    }
-    #[cfg(feature = "docker")]
-    if let Some(code) = regent_agent_docker::run_internal() {
-        return code;
-    }
-    regent_panics::exit_on_panic(logging::report_panic, |panic| {
-        logging::stop(Some(&anyhow::anyhow!("{panic}")));
-    });
-    regent_commands::main(args::tree, |matches, global| {
-        match Command::from_arg_matches(matches) {
-            Err(error) if error.kind() == ErrorKind::InvalidSubcommand => None,
-            Err(error) => Some(Err(error.into())),
-            Ok(command) => Some(run(command, global)),
+/// Runs the command line of this process. `run_added` runs the commands that the caller has added to the tree, and returns
+/// `None` for all others.
+pub fn main(
+    tree: fn() -> clap::Command,
+    run_added: fn(&ArgMatches, &GlobalOptions) -> Option<anyhow::Result<ExitCode>>,
+) -> ExitCode {
+    regent_tls::install_provider();
+    match args::parse(tree()) {
+        Ok((matches, global)) => run_added(&matches, &global)
+            .unwrap_or_else(|| run(&matches, &global, tree))
+            .unwrap_or_else(|error| {
+                if output::is_closed(&error) {
+                    // The reader of the output, such as `head`, has enough.
+                    return ExitCode::SUCCESS;
+                }
+                output::error(&error);
+                exit_code(&error)
+            }),
+        Err(error) => {
+            // clap reports `--help` as an error too, but prints it to stdout.
+            let is_usage = error.use_stderr();
+            match error.print() {
+                _ if is_usage => ExitCode::from(USAGE),
+                Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => ExitCode::from(FAILED),
+                _ => ExitCode::SUCCESS,
+            }
         }
-    })
+    }
 }
 
-fn run(command: Command, global: &GlobalOptions) -> anyhow::Result<ExitCode> {
-    let is_long_running = matches!(
-        command,
-        Command::Server(_)
-            | Command::Agent(AgentCommand::Run(_))
-            | Command::Lease(LeaseCommand::Hold(_))
-            | Command::Dev(_)
-    );
-    if is_long_running && let Some(code) = process_one::run_as_init()? {
-        return Ok(code);
-    }
+/// Returns the exit code of a command that has failed.
+pub fn exit_code(error: &anyhow::Error) -> ExitCode {
+    ExitCode::from(if error.is::<UsageError>() { USAGE } else { FAILED })
+}
+
+fn run(
+    matches: &ArgMatches,
+    global: &GlobalOptions,
+    tree: fn() -> clap::Command,
+) -> anyhow::Result<ExitCode> {
+    let command = Command::from_arg_matches(matches)
+        .map_err(|error| UsageError(error.to_string().trim_start_matches("error: ").to_owned()))?;
     match command {
-        Command::Internal { command } => return Ok(internal::run(command)),
-        Command::Server(flags) => {
-            let config = settings::load(global.config.as_deref(), *flags)?;
-            let instance = config.node_id.map(|id| id.to_string()).unwrap_or_default();
-            let traces = Traces::start(config.otlp_endpoint.as_ref(), "regent-server", instance)?;
-            return run_service(global.log_format, traces, server::run(config));
+        Command::Session(session::Command::Exec(program)) => {
+            return Ok(commands::exec::run(program, global));
         }
-        Command::Agent(AgentCommand::Run(mut flags)) => {
-            flags.take_global(global);
-            let config = agent::config::AgentConfig::load(global.config.as_deref(), *flags)?;
-            let instance = match (&config.agent_id, &config.replica) {
-                (Some(agent), Some(replica)) => format!("{agent}/{replica}"),
-                (agent, _) => agent.as_ref().map(ToString::to_string).unwrap_or_default(),
-            };
-            let traces = Traces::start(config.otlp_endpoint.as_ref(), "regent-agent", instance)?;
-            return run_service(global.log_format, traces, agent::run(config));
-        }
-        Command::Lease(LeaseCommand::Hold(hold)) => return Ok(hold::run(hold, global)),
-        Command::Template(TemplateCommand::Install(args)) => install::run(&args)?,
-        Command::Dev(flags) => return tokio_runtime::single_threaded()?.block_on(dev::run(flags)),
-        Command::Init(args) => tokio_runtime::single_threaded()?.block_on(machine::init::run(args))?,
-        Command::Join(args) => tokio_runtime::single_threaded()?.block_on(machine::join::run(args))?,
-        Command::Leave(args) => tokio_runtime::single_threaded()?.block_on(machine::leave::run(args))?,
-        Command::Ca(ca) => certificates::create_ca(&ca, global.output)?,
-        Command::Cert(command) => certificates::issue(command, global.output)?,
-        Command::Debug(flags) => tokio_runtime::single_threaded()?.block_on(debug::run(flags, global))?,
-        Command::Cluster(command) => {
+        Command::Ssh(args) => return Ok(commands::ssh::run(&args, global)),
+        Command::SshConfig(args) => commands::ssh::config::run(&args)?,
+        Command::Completion(flags) => manual::completion(&flags, hide_ignored(tree()))?,
+        Command::Man(flags) => manual::pages(&flags, hide_ignored(tree()))?,
+        Command::Context(command) => commands::context::run(command, global.output)?,
+        Command::Login(args) => tokio_runtime::single_threaded()?
+            .block_on(commands::login::login(args, global))
+            .map_err(cluster_client::with_connection_hint)?,
+        Command::Logout => tokio_runtime::single_threaded()?.block_on(commands::login::logout(global))?,
+        Command::Version => output::version(global.output)?,
+        command => {
             client_warnings::start();
             tokio_runtime::single_threaded()?
-                .block_on(run_recovery(command, global))
+                .block_on(send_request(command, global))
                 .map_err(cluster_client::with_hint)?;
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-async fn run_recovery(command: ClusterCommand, global: &GlobalOptions) -> anyhow::Result<()> {
+/// Runs a command that sends requests to a cluster.
+async fn send_request(command: Command, global: &GlobalOptions) -> anyhow::Result<()> {
     let format = global.output;
+    let interval = if matches!(command, Command::Cluster(cluster::Command::Remove { .. })) {
+        // A removal may be that of the only known node.
+        Duration::ZERO
+    } else {
+        cluster_client::MEMBERS_INTERVAL
+    };
+    let client = connect(global, interval).await?;
     match command {
-        ClusterCommand::Backup(args) => {
-            let client = regent_commands::connect(global, cluster_client::MEMBERS_INTERVAL).await?;
-            recovery::backup(&client, args, format).await
-        }
-        ClusterCommand::Restore(args) => recovery::restore(args, format).await,
-        ClusterCommand::Recover(args) => recovery::recover(args, format).await,
-        ClusterCommand::ReadStore(args) => recovery::store::read(args, format).await,
-        ClusterCommand::AdminToken { data } => recovery::admin_token::print(&data, format).await,
+        Command::Session(command) => commands::session::run(&client, command, format).await,
+        Command::Home(command) => commands::home::run(&client, command, format).await,
+        Command::Agent(command) => commands::agent::run(&client, command, format).await,
+        Command::Command(command) => commands::command::run(&client, command, format).await,
+        Command::Lease(command) => lease::run(&client, command, format).await,
+        Command::Template(command) => commands::template::run(&client, command, format).await,
+        Command::Cluster(command) => cluster::run(&client, command, format).await,
+        Command::User(command) => commands::user::run(&client, command, format).await,
+        Command::Token(command) => commands::token::run(&client, command, format).await,
+        Command::Provider(command) => commands::provider::run(&client, command, format).await,
+        Command::Whoami => commands::login::whoami(&client, format).await,
+        Command::Events(args) => commands::events::run(&client, args, format).await,
+        Command::Login(_)
+        | Command::Logout
+        | Command::Ssh(_)
+        | Command::SshConfig(_)
+        | Command::Context(_)
+        | Command::Completion(_)
+        | Command::Man(_)
+        | Command::Version => unreachable!("handled by `run`"),
     }
 }
 
-/// Runs a node or an agent with logs and traces until it ends.
-fn run_service(
-    log_format: global_options::LogFormat,
-    traces: Option<Traces>,
-    service: impl Future<Output = anyhow::Result<ExitCode>>,
-) -> anyhow::Result<ExitCode> {
-    let runtime = tokio_runtime::multi_threaded()?;
-    logging::start(log_format, traces.as_ref())?;
-    unknown_variables::warn();
-    let result = runtime.block_on(service);
-    // Ends all tasks, which closes their spans before the last export.
-    runtime.shutdown_timeout(BLOCKING_WORK_TIMEOUT);
-    if let Some(traces) = traces {
-        traces.shut_down();
+/// Returns a client for the cluster. First updates the members of the stored login, unless that was done within `interval`.
+pub async fn connect(global: &GlobalOptions, interval: Duration) -> anyhow::Result<Client> {
+    if global.url.is_none() {
+        let _ = cluster_client::refresh_members(global, interval).await;
     }
-    // The error goes through the log queue: writing to stderr directly could block forever.
-    logging::stop(result.as_ref().err());
-    Ok(result.unwrap_or_else(|error| exit_code(&error)))
+    cluster_client::connect(global)
 }

@@ -9,7 +9,7 @@ cd "$(dirname "$0")/../../.."
 target=x86_64-pc-windows-gnu
 export CARGO_TARGET_DIR=$PWD/target/windows CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUNNER=/usr/lib/wine/wine64
 export WINEPREFIX=$CARGO_TARGET_DIR/wine WINEDEBUG=-all LC_ALL=C.UTF-8
-options=(--locked --package regent-commands --target "$target" --profile dev)
+options=(--locked --package regent-cli --target "$target" --profile dev)
 cargo build "${options[@]}"
 
 /usr/lib/wine/wine64 wineboot
