@@ -133,7 +133,7 @@ impl Target for Namespace {
     }
 
     fn leftovers(&self, session: &SessionName) -> Vec<String> {
-        let all = self.objects_of("statefulsets,pods,services,networkpolicies", session);
+        let all = self.objects_of("configmaps,pods,services,networkpolicies", session);
         let name = |object: &Value| format!("{} {}", object["kind"], object["metadata"]["name"]);
         all["items"].as_array().unwrap().iter().map(name).collect()
     }
@@ -320,13 +320,13 @@ async fn key_and_database_survive_wake_eviction_and_new_session() {
     let evicted = check_run("first", 3).await;
     assert_eq!(evicted.restarts, 1);
     assert!(
-        evicted.reason.starts_with("restarted: its pod was evicted"),
+        evicted.reason.starts_with("restarted: was evicted: Eviction API"),
         "{}",
         evicted.reason
     );
 
     // The session ends at once, while its pod still writes.
-    namespace.kubectl(&["delete", "statefulsets", "--all", "--wait=false"]);
+    namespace.kubectl(&["delete", "configmaps", "-l", "regent.dev/session", "--wait=false"]);
     reaches("first", SessionState::Failed).await;
     cli("session create database --name second");
     check_run("second", 4).await;

@@ -127,6 +127,7 @@ impl Backend {
             start_id,
             token,
             exit,
+            details: None,
         });
     }
 

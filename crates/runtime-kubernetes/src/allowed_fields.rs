@@ -104,7 +104,6 @@ mod tests {
                 "spec.priorityClassName",
                 "spec: {priorityClassName: system-node-critical}",
             ),
-            ("spec.nodeName", "spec: {nodeName: control}"),
             ("spec.tolerations", "spec: {tolerations: [{operator: Exists}]}"),
             ("spec.tolerations", "spec: {tolerations: []}"),
             ("spec.nodeSelector", "spec: {nodeSelector: null}"),

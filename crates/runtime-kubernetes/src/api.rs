@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use futures::io::AsyncBufRead;
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ConfigMap, Event, PersistentVolumeClaim, Pod, Secret, Service};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use kube::api::{
@@ -32,6 +31,9 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const WATCH_SECONDS: u32 = 20;
 /// Objects in one response. A longer list takes several requests, so that each stays within its timeout.
 pub(crate) const PAGE_SIZE: u32 = 250;
+
+/// Parts of the messages about a quota that is used up, and about a new one whose use is not counted yet.
+const QUOTA_ERRORS: [&str; 2] = ["exceeded quota", "status unknown for quota"];
 
 /// Reason why a request failed.
 #[derive(Debug, thiserror::Error)]
@@ -63,9 +65,15 @@ impl ApiError {
         matches!(self, Self::Rejected(status) if status.is_conflict() && !status.is_already_exists())
     }
 
-    /// Returns whether the object itself is invalid, so that a retry cannot succeed.
+    /// Returns whether the object is malformed or breaks a policy of the cluster, so that a retry cannot succeed.
     pub(crate) fn is_invalid(&self) -> bool {
-        matches!(self, Self::Rejected(status) if matches!(status.code, 400 | 422))
+        let is_refused = matches!(self, Self::Rejected(status) if matches!(status.code, 400 | 403 | 422));
+        is_refused && !self.is_retryable() && !self.lacks_permission()
+    }
+
+    /// Quotas, limit ranges and webhooks return "forbidden" as well, but only RBAC says that a user "cannot" use a resource.
+    fn lacks_permission(&self) -> bool {
+        matches!(self, Self::Rejected(status) if status.is_forbidden() && status.message.contains("\" cannot "))
     }
 
     /// Returns whether the same request may succeed later. An exceeded quota can free up, but a missing permission
@@ -73,7 +81,7 @@ impl ApiError {
     fn is_retryable(&self) -> bool {
         match self {
             Self::Rejected(status) => match status.code {
-                403 => status.message.contains("exceeded quota"),
+                403 => QUOTA_ERRORS.iter().any(|text| status.message.contains(text)),
                 401 | 408 | 409 | 410 | 429 => true,
                 code => code >= 500,
             },
@@ -87,11 +95,7 @@ impl ApiError {
     /// Converts to a runtime error. `context` says what failed, such as "cannot list pods".
     pub(crate) fn with_context(self, context: impl Into<String>) -> RuntimeError {
         let mut what = context.into();
-        if let Self::Rejected(status) = &self
-            && status.is_forbidden()
-            // Quotas, limit ranges and webhooks return "forbidden" as well, but only RBAC says that a user "cannot".
-            && status.message.contains(" cannot ")
-        {
+        if self.lacks_permission() {
             what.push_str(
                 ": the agent's Role does not allow it; apply the Role in deploy/kubernetes/agent.yaml",
             );
@@ -223,10 +227,6 @@ impl NamespaceClient {
         }
     }
 
-    pub(crate) fn stateful_sets(&self) -> ResourceClient {
-        self.resource::<StatefulSet>()
-    }
-
     pub(crate) fn services(&self) -> ResourceClient {
         self.resource::<Service>()
     }
@@ -243,12 +243,17 @@ impl NamespaceClient {
         self.resource::<Pod>()
     }
 
+    /// Returns whether this very pod is known to exist. A later pod on the same home has the same name.
+    pub(crate) async fn has_pod(&self, name: &str, uid: &str) -> bool {
+        matches!(self.pods().get(name).await, Ok(Some(pod)) if pod.metadata.uid.as_deref() == Some(uid))
+    }
+
     pub(crate) fn secrets(&self) -> ResourceClient {
         self.resource::<Secret>()
     }
 
-    /// Returns the message of the newest event of each object, by its uid. `fields` is a field selector. Kubernetes reports pulls,
-    /// volumes and rejected pods only in events.
+    /// Returns the message of the newest event of each object, by its uid. `fields` is a field selector. Kubernetes reports pulls
+    /// and volumes only in events.
     pub(crate) async fn last_events(&self, fields: &str) -> BTreeMap<String, String> {
         let listed = self
             .resource::<Event>()
@@ -377,7 +382,7 @@ impl ResourceClient {
         send(self.api.delete(name, params)).await.map(|_| ())
     }
 
-    /// Returns kind and name of an object for messages, such as `StatefulSet regent-1`.
+    /// Returns kind and name of an object for messages, such as `ConfigMap regent-1`.
     pub(crate) fn display_name(&self, name: &str) -> String {
         format!("{} {name}", self.resource.kind)
     }

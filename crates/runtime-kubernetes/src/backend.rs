@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use kube::api::DynamicObject;
+use kube::ResourceExt;
 use parking_lot::Mutex;
 use regent_runtime::fence::FenceError;
 use regent_runtime::{Observed, RuntimeError, RuntimeEvent, SessionRef, StartId};
@@ -14,11 +14,12 @@ use tokio::sync::broadcast;
 
 use crate::api::NamespaceClient;
 use crate::fence::ConfigMapFence;
+use crate::fenced_write::MAX_ATTEMPTS;
 use crate::forward::PortForwarder;
 use crate::names::Scope;
 use crate::options::KubernetesOptions;
 use crate::pods::PodStatus;
-use crate::record::SessionRecord;
+use crate::record::{SessionPhase, SessionRecord};
 use crate::workload::{self, Workload};
 
 /// Events buffered for a slow subscriber. A subscriber that falls further behind receives `Lagged`.
@@ -26,7 +27,7 @@ const EVENT_BUFFER: usize = 1024;
 /// Change notifications buffered for a waiting action. An action that falls further behind reads the state again.
 const CHANGE_BUFFER: usize = 256;
 /// Interval at which a waiting action reads the state without a notification. Notifications can be missed, and only
-/// StatefulSets and pods cause any.
+/// ConfigMaps and pods cause any.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// State of one agent in one namespace, shared by all actions.
@@ -43,8 +44,17 @@ pub(crate) struct Backend {
     /// Sessions that this process started or woke. Their exits are reported even if they happen before the monitor's
     /// first review of all sessions.
     started_here: Mutex<BTreeMap<SessionName, StartId>>,
+    /// Last evicted pod of each session, as the watch has seen it. A standby keeps them for its takeover.
+    pub(crate) evictions: Mutex<BTreeMap<SessionName, SeenEviction>>,
     pub(crate) events: broadcast::Sender<RuntimeEvent>,
     changes: broadcast::Sender<SessionName>,
+}
+
+/// Eviction of a pod.
+#[derive(Debug)]
+pub(crate) struct SeenEviction {
+    pub(crate) pod_uid: String,
+    pub(crate) reason: String,
 }
 
 impl Backend {
@@ -57,6 +67,7 @@ impl Backend {
             scope: OnceLock::new(),
             highest_used_token: AtomicU64::new(0),
             started_here: Mutex::default(),
+            evictions: Mutex::default(),
             events: broadcast::channel(EVENT_BUFFER).0,
             changes: broadcast::channel(CHANGE_BUFFER).0,
         }
@@ -127,14 +138,42 @@ impl Backend {
         let _ = self.events.send(event);
     }
 
-    /// Reads the StatefulSet and pods of a session, or returns `None` without a StatefulSet.
+    /// Reads the ConfigMap and pods of a session, or returns `None` without a ConfigMap.
     ///
-    /// Reads the StatefulSet first. If a later write at its resource version succeeds, the phase has not changed since
+    /// Reads the ConfigMap first. If a later write at its resource version succeeds, the phase has not changed since
     /// the pods were read.
     pub(crate) async fn workload(&self, session: &SessionName) -> Result<Option<Workload>, RuntimeError> {
         let name = self.scope()?.object(session);
-        self.with_pods(self.client.stateful_sets().get(&name).await?)
-            .await
+        let config_maps = self.client.config_maps();
+        let mut found = config_maps.get(&name).await?;
+        for _ in 0..MAX_ATTEMPTS {
+            let Some(config_map) = &found else {
+                return Ok(None);
+            };
+            let record = SessionRecord::read(config_map)?;
+            let workload = Workload {
+                pods: self.pods(session).await?,
+                seen_eviction: self.seen_eviction(&record),
+                record,
+            };
+            if !workload.lacks_pod() {
+                return Ok(Some(workload));
+            }
+
+            // The pod is lost only if the record still wants it.
+            found = config_maps.get(&name).await?;
+            let version = found.as_ref().and_then(ResourceExt::resource_version);
+            if version.as_ref() == Some(&workload.record.version) {
+                return Ok(Some(workload));
+            }
+        }
+        Err(config_maps.too_many_conflicts(&name))
+    }
+
+    fn seen_eviction(&self, record: &SessionRecord) -> Option<String> {
+        let evictions = self.evictions.lock();
+        let seen = evictions.get(&record.session)?;
+        (record.pod.as_ref() == Some(&seen.pod_uid)).then(|| seen.reason.clone())
     }
 
     /// Like [`Backend::workload`], for an action that relies on the result: no former leader can change the session afterwards.
@@ -143,26 +182,13 @@ impl Backend {
         session: &SessionRef,
     ) -> Result<Option<Workload>, RuntimeError> {
         let name = self.scope()?.object(&session.session);
-        self.with_pods(self.client.stateful_sets().mark(&name, session.token).await?)
-            .await
-    }
-
-    async fn with_pods(&self, stateful_set: Option<DynamicObject>) -> Result<Option<Workload>, RuntimeError> {
-        let Some(stateful_set) = stateful_set else {
-            return Ok(None);
-        };
-        let record = SessionRecord::read(&stateful_set)?;
-        let pods = self.pods(&record.session).await?;
-        Ok(Some(Workload { record, pods }))
+        self.client.config_maps().mark(&name, session.token).await?;
+        self.workload(&session.session).await
     }
 
     /// Returns the current state of a session after an action. Fails if it is at another start.
     pub(crate) async fn observe(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
-        let mut workload = self.workload(&session.session).await?;
-        // The watch may have stored an exit, and so removed the pod, after the StatefulSet was read.
-        if workload.as_ref().is_some_and(Workload::is_interrupted) {
-            workload = self.workload(&session.session).await?;
-        }
+        let workload = self.workload(&session.session).await?;
         let workload = workload.filter(|workload| !workload.record.is_being_deleted);
         let workload = workload.ok_or_else(|| RuntimeError::NotFound {
             session: session.session.clone(),
@@ -183,43 +209,26 @@ impl Backend {
         let Some(scope) = self.scope.get() else {
             return Ok(Vec::new());
         };
-        // Pods come first: an exit is stored in the StatefulSet before its pod is deleted, so one of the lists shows it.
+        // Pods come first: an exit is stored in the ConfigMap before its pod is deleted, so one of the lists shows it.
         let pods = self.client.pods().list(&scope.selector()).await?;
-        let stateful_sets = self.client.stateful_sets().list(&scope.selector()).await?;
-        let mut workloads = workload::group(stateful_sets.iter(), pods.iter());
+        let config_maps = self.client.config_maps().list(&scope.selector()).await?;
 
-        // A session may have started between the two lists. With its older pod, it would look interrupted.
-        if workloads.values().any(Workload::is_interrupted) {
-            let pods = self.client.pods().list(&scope.selector()).await?;
-            for (session, newer) in workload::group(stateful_sets.iter(), pods.iter()) {
-                if workloads[&session].is_interrupted() {
-                    workloads.insert(session, newer);
-                }
+        let mut sessions = Vec::new();
+        for (session, mut workload) in workload::group(config_maps.iter(), pods.iter()) {
+            // A session may have started between the two lists. With its older pod, it would look interrupted or lost.
+            let is_interrupted =
+                workload.record.phase == SessionPhase::Started && workload.pod_condition().is_some();
+            if is_interrupted || workload.lacks_pod() {
+                let Some(newer) = self.workload(&session).await? else {
+                    continue;
+                };
+                workload = newer;
+            }
+            if !workload.record.is_being_deleted {
+                sessions.push(workload.to_observed(&self.client.namespace));
             }
         }
-        workloads.retain(|_, workload| !workload.record.is_being_deleted);
-        Ok(self.describe(&workloads).await)
-    }
-
-    /// Describes sessions to the agent. Adds Kubernetes' warning to each session whose pod is not replaced.
-    async fn describe(&self, workloads: &BTreeMap<SessionName, Workload>) -> Vec<Observed> {
-        let mut warnings = BTreeMap::new();
-        if workloads
-            .values()
-            .any(|workload| workload.stalled_object().is_some())
-        {
-            warnings = self.client.last_events("type=Warning").await;
-        }
-        let describe = |workload: &Workload| {
-            let mut observed = workload.to_observed(&self.client.namespace);
-            if let Some(warning) = workload.stalled_object().and_then(|uid| warnings.get(uid))
-                && let Some(condition) = &mut observed.scheduling.waits_for
-            {
-                *condition = format!("{condition} ({warning})");
-            }
-            observed
-        };
-        workloads.values().map(describe).collect()
+        Ok(sessions)
     }
 }
 

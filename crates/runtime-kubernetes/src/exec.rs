@@ -50,6 +50,7 @@ impl Backend {
         let workload = self.existing_workload(session, start_id).await?;
         let pod = running_pod(&workload, session, "start a program in")?;
         let client = &self.client;
+        let pod_uid = pod.uid.clone();
         let pod = &pod.name;
         let lacks_shell = || lacks_shell(session, "use a directory, variables or a timeout in");
         let mut prologue = String::new();
@@ -108,6 +109,7 @@ impl Backend {
             control: Box::new(Control {
                 client: client.clone(),
                 pod: pod.clone(),
+                pod_uid,
                 pid,
                 sizes: request.tty.then_some(connection.sizes),
                 _task: connection.task,
@@ -262,6 +264,7 @@ fn exit_code(status: Option<Status>) -> Result<i32, String> {
 struct Control {
     client: NamespaceClient,
     pod: String,
+    pod_uid: String,
     /// Process id inside the container.
     pid: Option<u32>,
     sizes: Option<mpsc::Sender<TerminalSize>>,
@@ -283,6 +286,10 @@ impl ProgramControl for Control {
     fn signal(&self, signal: &'static str) -> BoxFuture<'_, ()> {
         async move {
             let Some(pid) = self.pid else { return };
+            // In a later pod, another process has this id.
+            if !self.client.has_pod(&self.pod, &self.pod_uid).await {
+                return;
+            }
             let request = ExecRequest::default();
             match start(&self.client, &self.pod, &request, kill(pid, signal)).await {
                 Ok(connection) => {

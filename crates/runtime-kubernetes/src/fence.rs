@@ -1,9 +1,9 @@
-//! The fence of an agent: a `ConfigMap` with the highest fencing token under which the agent has acted in this
+//! The fence of an agent: a ConfigMap with the highest fencing token under which the agent has acted in this
 //! namespace. Each Regent cluster has its own annotation.
 //!
 //! Invariant: the token only increases, and it is stored before the first action that uses it.
 //!
-//! The uid of the `ConfigMap` is part of the runtime id. Replicas with the same runtime id therefore use the same
+//! The uid of the ConfigMap is part of the runtime id. Replicas with the same runtime id therefore use the same
 //! namespace and see the same sessions.
 
 use std::collections::BTreeMap;
@@ -22,11 +22,10 @@ use crate::api::{NamespaceClient, ResourceClient};
 use crate::fenced_write::MAX_ATTEMPTS;
 use crate::names::{self, Scope, annotation, label, token_of};
 
-/// Reads and raises the token in an agent's `ConfigMap`.
+/// Reads and raises the token in an agent's ConfigMap.
 #[derive(Debug, Clone)]
 pub(crate) struct ConfigMapFence {
     config_maps: ResourceClient,
-    stateful_sets: ResourceClient,
     name: String,
     agent: AgentId,
 }
@@ -35,13 +34,12 @@ impl ConfigMapFence {
     pub(crate) fn new(client: &NamespaceClient, agent: &AgentId) -> Self {
         Self {
             config_maps: client.config_maps(),
-            stateful_sets: client.stateful_sets(),
             name: names::fence(agent),
             agent: agent.clone(),
         }
     }
 
-    /// Returns the uid of the `ConfigMap`. Creates the `ConfigMap` if it is missing.
+    /// Returns the uid of the ConfigMap. Creates the ConfigMap if it is missing.
     pub(crate) async fn uid(&self) -> Result<String, RuntimeError> {
         for _ in 0..MAX_ATTEMPTS {
             if let Some(found) = self.config_maps.get(&self.name).await? {
@@ -86,12 +84,12 @@ impl ConfigMapFence {
         Err(self.too_many_conflicts())
     }
 
-    /// Creates the `ConfigMap` again after another client deleted it, with the highest token found on StatefulSets.
+    /// Creates the ConfigMap again after another client deleted it, with the highest token found on sessions.
     async fn restore(&self, scope: &Scope, key: &str) -> Result<(), RuntimeError> {
-        let stateful_sets = self.stateful_sets.list(&scope.selector()).await?;
-        let highest = stateful_sets
+        let config_maps = self.config_maps.list(&scope.selector()).await?;
+        let highest = config_maps
             .iter()
-            .map(|stateful_set| token_of(stateful_set.metadata.annotations.as_ref()))
+            .map(|config_map| token_of(config_map.metadata.annotations.as_ref()))
             .max()
             .unwrap_or_default();
         tracing::warn!(

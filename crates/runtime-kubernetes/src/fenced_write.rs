@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use crate::api::ResourceClient;
 use crate::names::{annotation, token_of};
 
-/// Maximum number of attempts for a write that conflicts with others. The StatefulSet controller writes a few times
+/// Maximum number of attempts for a write that conflicts with others. A kubelet writes a few times
 /// while a pod starts; more conflicts in a row mean that another client keeps changing the object.
 pub(crate) const MAX_ATTEMPTS: usize = 16;
 
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
     use crate::api::NamespaceClient;
 
-    /// API server with one StatefulSet. Another client changes it just before each of the first `conflicts` writes.
+    /// API server with one ConfigMap. Another client changes it just before each of the first `conflicts` writes.
     #[derive(Default)]
     struct Server {
         version: u64,
@@ -146,7 +146,7 @@ mod tests {
     impl Server {
         fn object(&self) -> Value {
             json!({
-                "apiVersion": "apps/v1", "kind": "StatefulSet",
+                "apiVersion": "v1", "kind": "ConfigMap",
                 "metadata": {
                     "name": "d", "uid": "u", "resourceVersion": self.version.to_string(),
                     "annotations": { annotation::TOKEN: self.token.to_string() },
@@ -183,7 +183,7 @@ mod tests {
         }
     }
 
-    fn stateful_sets(server: &Arc<Mutex<Server>>) -> ResourceClient {
+    fn config_maps(server: &Arc<Mutex<Server>>) -> ResourceClient {
         let server = Arc::clone(server);
         let service = service_fn(move |request: Request<Body>| {
             let server = Arc::clone(&server);
@@ -197,7 +197,7 @@ mod tests {
                 Ok::<_, Infallible>(answer.unwrap())
             }
         });
-        NamespaceClient::for_test(Client::new(service, "ns")).stateful_sets()
+        NamespaceClient::for_test(Client::new(service, "ns")).config_maps()
     }
 
     fn server(token: u64, conflicts: u64) -> Arc<Mutex<Server>> {
@@ -208,16 +208,16 @@ mod tests {
         }))
     }
 
-    fn scale_to_zero() -> Value {
-        json!({ "spec": { "replicas": 0 } })
+    fn change_phase() -> Value {
+        json!({ "data": { "phase": "new" } })
     }
 
     #[tokio::test]
     async fn change_is_retried_at_the_current_version() {
         let server = server(5, 2);
-        let stateful_sets = stateful_sets(&server);
-        let mut decide = |_: &DynamicObject| Ok(Some(scale_to_zero()));
-        stateful_sets
+        let config_maps = config_maps(&server);
+        let mut decide = |_: &DynamicObject| Ok(Some(change_phase()));
+        config_maps
             .change("d", FencingToken(7), &mut decide)
             .await
             .unwrap();
@@ -226,7 +226,7 @@ mod tests {
             *writes,
             [json!({
                 "metadata": { "resourceVersion": "2", "annotations": { annotation::TOKEN: "7" } },
-                "spec": { "replicas": 0 },
+                "data": { "phase": "new" },
             })]
         );
     }
@@ -235,13 +235,13 @@ mod tests {
     #[tokio::test]
     async fn write_after_a_takeover_is_rejected() {
         let server = server(5, 1);
-        let stateful_sets = stateful_sets(&server);
+        let config_maps = config_maps(&server);
         let take_over = |server: &Arc<Mutex<Server>>| server.lock().unwrap().token = 9;
         let mut decide = |_: &DynamicObject| {
             take_over(&server);
-            Ok(Some(scale_to_zero()))
+            Ok(Some(change_phase()))
         };
-        let late = stateful_sets.change("d", FencingToken(7), &mut decide);
+        let late = config_maps.change("d", FencingToken(7), &mut decide);
         let fenced = |error: &RuntimeError| {
             matches!(
                 error,
@@ -262,7 +262,7 @@ mod tests {
             take_over(&server);
             Ok(true)
         };
-        let late = stateful_sets.remove("d", FencingToken(7), &params, &mut decide);
+        let late = config_maps.remove("d", FencingToken(7), &params, &mut decide);
         assert!(fenced(&late.await.unwrap_err()));
         assert_eq!(server.lock().unwrap().writes, Vec::<Value>::new());
     }
@@ -270,9 +270,9 @@ mod tests {
     #[tokio::test]
     async fn endless_conflicts_return_a_retryable_error() {
         let server = server(5, u64::MAX);
-        let stateful_sets = stateful_sets(&server);
-        let mut decide = |_: &DynamicObject| Ok(Some(scale_to_zero()));
-        let error = stateful_sets
+        let config_maps = config_maps(&server);
+        let mut decide = |_: &DynamicObject| Ok(Some(change_phase()));
+        let error = config_maps
             .change("d", FencingToken(7), &mut decide)
             .await
             .unwrap_err();

@@ -1,10 +1,11 @@
-//! Hibernates a session by scaling its StatefulSet to zero, and wakes it by scaling to one.
+//! Hibernates a session by deleting its pod, and wakes it by creating another one.
 //!
 //! Kubernetes cannot freeze a pod, so the program ends and starts again. The home is kept.
 
 use regent_runtime::{FULL_GRACE, Observed, ObservedState, RuntimeError, SessionRef};
 
 use crate::backend::Backend;
+use crate::problem::wait_if_temporary;
 use crate::record::{SessionPhase, SessionRecord};
 use crate::workload::Workload;
 
@@ -12,10 +13,14 @@ impl Backend {
     pub(crate) async fn hibernate(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
         self.check_fence(session.token).await?;
         let workload = self.running_or_hibernated(session, "hibernate").await?;
-        self.enter_phase(session, &workload.record, &SessionPhase::Hibernated)
-            .await?;
-        self.wait_until_pods_finished(session, FULL_GRACE).await?;
+        self.remove_pod(session, &workload.record).await?;
         self.observe(session).await
+    }
+
+    async fn remove_pod(&self, session: &SessionRef, record: &SessionRecord) -> Result<(), RuntimeError> {
+        self.enter_phase(session, record, &SessionPhase::Hibernated)
+            .await?;
+        self.wait_until_pods_finished(session, FULL_GRACE).await
     }
 
     pub(crate) async fn wake(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
@@ -34,7 +39,7 @@ impl Backend {
                     home,
                 });
             }
-            self.request_pod(session, &workload.record, &SessionPhase::Waking)
+            self.create_pod(session, &workload.record, &SessionPhase::Waking)
                 .await?;
         }
         self.finish_wake(session, &workload.record).await
@@ -46,9 +51,12 @@ impl Backend {
         session: &SessionRef,
         record: &SessionRecord,
     ) -> Result<Observed, RuntimeError> {
-        let woken = self.wait_until_running(session, record).await;
+        let woken = self
+            .wait_until_running(session, record)
+            .await
+            .map_err(wait_if_temporary);
         if !matches!(woken, Ok(()) | Err(RuntimeError::Waiting { .. }))
-            && let Err(error) = self.enter_phase(session, record, &SessionPhase::Hibernated).await
+            && let Err(error) = self.remove_pod(session, record).await
         {
             tracing::error!(%error, "failed to hibernate the session again after a failed wake");
         }

@@ -1,24 +1,19 @@
 //! Homes of the Kubernetes runtime: one claim for each, named after its id and cluster.
 //!
-//! No StatefulSet owns a claim, so Kubernetes never deletes one together with a session.
-//!
-//! Invariant: at most one pod uses a home. A StatefulSet keeps that within a session, and `wait_until_home_is_free` between sessions.
+//! No ConfigMap owns a claim, so Kubernetes never deletes one together with a session.
 
 use kube::ResourceExt as _;
 use kube::api::{DeleteParams, DynamicObject, Preconditions};
 use regent_runtime::stamps::HomeStamp;
-use regent_runtime::{HomeReport, RuntimeError, SessionRef, StartSpec};
+use regent_runtime::{HomeReport, RuntimeError, StartSpec};
 use regent_types::{FencingToken, HomeId, Revision};
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use crate::backend::Backend;
 use crate::fenced_write::MAX_ATTEMPTS;
 use crate::manifests;
-use crate::names::{annotation, label};
-use crate::pods::PodStatus;
-use crate::record::SessionRecord;
-use crate::start::create_error;
+use crate::names::annotation;
+use crate::problem::create_error;
 
 impl Backend {
     /// Creates the home of a start if it is missing and the start allows that. Returns the recorded user of the home, which is
@@ -86,59 +81,6 @@ impl Backend {
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(error.with_context(format!("cannot annotate {}", claims.display_name(&name)))),
         }
-    }
-
-    /// Waits until no other StatefulSet has a pod on the home of a session, or can create one.
-    pub(crate) async fn wait_until_home_is_free(
-        &self,
-        session: &SessionRef,
-        own: &SessionRecord,
-    ) -> Result<(), RuntimeError> {
-        let deadline = Instant::now() + self.options.wait.first;
-        let mut changes = self.change_waiter(&session.session);
-        while let Some(condition) = self.other_user_of_home(session, own).await? {
-            if Instant::now() >= deadline {
-                return Err(RuntimeError::Waiting { condition });
-            }
-            changes.wait().await;
-        }
-        Ok(())
-    }
-
-    async fn other_user_of_home(
-        &self,
-        session: &SessionRef,
-        own: &SessionRecord,
-    ) -> Result<Option<String>, RuntimeError> {
-        let scope = self.scope()?;
-        let selector = scope.home_selector(own.notes.home);
-        let stateful_sets = self.client.stateful_sets();
-        for mut other in stateful_sets.list(&selector).await? {
-            let name = other.name_any();
-            if name == own.name {
-                continue;
-            }
-            // The token of this agent would lock another agent out of its own StatefulSet.
-            if other.labels().get(label::AGENT) == Some(&scope.agent_label()) {
-                let Some(marked) = stateful_sets.mark(&name, session.token).await? else {
-                    continue;
-                };
-                other = marked;
-            }
-            if may_create_pod(&other) {
-                return Ok(Some(format!(
-                    "the end of StatefulSet {name}, which uses the same home"
-                )));
-            }
-        }
-
-        // No further pod can appear now, so this list is complete.
-        let pods = self.client.pods().list(&selector).await?;
-        let other = pods
-            .iter()
-            .map(PodStatus::read)
-            .find(|pod| pod.owner.as_ref() != Some(&own.uid));
-        Ok(other.map(|pod| pod.end_condition()))
     }
 
     pub(crate) async fn homes(&self) -> Result<Vec<HomeReport>, RuntimeError> {
@@ -225,12 +167,6 @@ fn is_outdated_request(claim: &DynamicObject, wanted: &Value) -> bool {
     let request = claim.annotations().get(annotation::REQUEST);
     is_empty
         && request.is_some_and(|request| wanted["metadata"]["annotations"][annotation::REQUEST] != *request)
-}
-
-/// Returns whether a StatefulSet wants a pod, or its controller has not seen yet that it wants none.
-fn may_create_pod(stateful_set: &DynamicObject) -> bool {
-    let observed = stateful_set.data["status"]["observedGeneration"].as_i64();
-    stateful_set.data["spec"]["replicas"] != 0 || observed < stateful_set.metadata.generation
 }
 
 fn stamp_of(claim: &DynamicObject, stamp: HomeStamp) -> Revision {

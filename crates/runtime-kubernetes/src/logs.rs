@@ -17,7 +17,7 @@ use regent_types::{LogTime, SessionName};
 use crate::api::{ApiError, NamespaceClient};
 use crate::backend::Backend;
 use crate::names::CONTAINER;
-use crate::record::SessionPhase;
+use crate::pods::PodStatus;
 
 /// Minimum of the kubelet's `containerLogMonitorInterval`, at which it rotates logs.
 const MIN_ROTATION_INTERVAL: Duration = Duration::from_secs(3);
@@ -34,60 +34,46 @@ impl Backend {
     ) -> Result<LogStream, RuntimeError> {
         let workload = self.existing_workload(session, start_id).await?;
         // The log of an exited program is saved. Its pod is being removed, and would repeat those lines.
-        let has_exited = matches!(workload.record.phase, SessionPhase::Exited(_));
-        let pod = if has_exited { None } else { workload.current_pod() };
-        let pod = pod.ok_or_else(|| RuntimeError::NotFound {
+        let pod = workload.current_pod().ok_or_else(|| RuntimeError::NotFound {
             session: session.clone(),
         })?;
-        let log = self.pod_log(&pod.name, request, false).await;
+        let log = self.pod_log(pod, request).await;
         log.map_err(|error| error.with_context(format!("cannot read the log of pod {}", pod.name)))
     }
 
     /// Saves the log of an exited program, because its pod is about to be removed.
-    pub(crate) async fn save_log(&self, session: &SessionName, start_id: StartId, pod: &str) {
+    pub(crate) async fn save_log(&self, session: &SessionName, start_id: StartId, pod: &PodStatus) {
         let request = LogRequest {
             tail: Some(MAX_SAVED_LINES),
             ..LogRequest::default()
         };
-        // If Kubernetes has already restarted the container, the log of the program is the previous one. The kubelet may have
-        // removed that, which looks like an empty log.
-        for previous in [true, false] {
-            let mut log = Vec::new();
-            match self.pod_log(pod, &request, previous).await {
-                Ok(mut lines) => {
-                    while let Some(Ok(line)) = lines.next().await {
-                        log.extend_from_slice(&line);
-                    }
-                }
-                Err(_) if previous => {}
-                Err(error) => tracing::warn!(%session, %error, "failed to save the log of a session"),
-            }
-            if !log.is_empty() {
-                return SavedLogs::new(&self.options.data)
-                    .save(session, start_id, log)
-                    .await;
-            }
+        let mut lines = match self.pod_log(pod, &request).await {
+            Ok(lines) => lines,
+            Err(error) => return tracing::warn!(%session, %error, "failed to save the log of a session"),
+        };
+        let mut log = Vec::new();
+        while let Some(Ok(line)) = lines.next().await {
+            log.extend_from_slice(&line);
+        }
+        if !log.is_empty() {
+            SavedLogs::new(&self.options.data)
+                .save(session, start_id, log)
+                .await;
         }
     }
 
-    async fn pod_log(&self, pod: &str, request: &LogRequest, previous: bool) -> Result<LogStream, ApiError> {
+    async fn pod_log(&self, pod: &PodStatus, request: &LogRequest) -> Result<LogStream, ApiError> {
         let client = self.client.clone();
-        let pod = pod.to_owned();
-        let open = move |request| parts(client.clone(), pod.clone(), request, previous).boxed();
+        let pod = pod.clone();
+        let open = move |request| parts(client.clone(), pod.clone(), request).boxed();
         engine_log::read(open, request, MIN_ROTATION_INTERVAL).await
     }
 }
 
-async fn parts(
-    client: NamespaceClient,
-    pod: String,
-    request: LogRequest,
-    previous: bool,
-) -> Result<LogParts, ApiError> {
+async fn parts(client: NamespaceClient, pod: PodStatus, request: LogRequest) -> Result<LogParts, ApiError> {
     let params = LogParams {
         container: Some(CONTAINER.to_owned()),
         follow: request.follow,
-        previous,
         since_time: request.since.and_then(|since| {
             // kube rounds to the nearest second, which may be after the wanted lines.
             let (second, _) = since.as_str().split_once('.')?;
@@ -97,7 +83,12 @@ async fn parts(
         timestamps: true,
         ..LogParams::default()
     };
-    Ok(split(client.log(&pod, &params).await?))
+    let log = client.log(&pod.name, &params).await?;
+    // A follower opens the log again and again, and must not continue with that of a later pod.
+    if request.follow && !client.has_pod(&pod.name, &pod.uid).await {
+        return Ok(stream::empty().boxed());
+    }
+    Ok(split(log))
 }
 
 /// Splits the response of the kubelet into lines and parts of long ones.

@@ -1,4 +1,4 @@
-//! Builds the Kubernetes objects of a session: StatefulSet, Secret, Service, network policy and claim. `pod_spec` builds the pod,
+//! Builds the Kubernetes objects of a session: ConfigMap, Secret, Service, network policy and claim. `pod_spec` builds the pod,
 //! and `pod_template` patches it.
 
 use std::collections::BTreeMap;
@@ -9,20 +9,20 @@ use regent_types::template::Network;
 use serde_json::{Value, json};
 
 use crate::folders;
-use crate::names::{self, Labels, Scope, annotation, label};
+use crate::merge;
+use crate::names::{self, Labels, Scope, annotation, key, label};
 use crate::options::KubernetesOptions;
 use crate::pod_spec::{self, Port};
 use crate::pod_template;
 use crate::policies;
 use crate::record::{SessionPhase, SessionRecord};
 
-/// Bound of the number at the end of a pod's name. Kubernetes stores it in 32 bits.
-const MAX_ORDINAL: u64 = 1_000_000_000;
-
 pub(crate) struct SessionManifests {
-    /// Name of the StatefulSet.
+    /// Name of the ConfigMap.
     pub(crate) name: String,
-    pub(crate) stateful_set: Value,
+    config_map: Value,
+    /// Manifest of the pod, without its owner.
+    pub(crate) pod: Value,
     secret: Value,
     /// `None` if the session has no port, because a Service needs at least one.
     service: Option<Value>,
@@ -67,15 +67,21 @@ impl SessionManifests {
         let mut pod = pod_template::apply(options, spec, &pod)?;
         folders::attach(&mut pod, &spec.folders)?;
         pod_spec::attach(&mut pod, &scope.home(spec.home.id), &variables);
-        pod_spec::set_host_name(&mut pod);
+        merge::prepend(
+            &mut pod["spec"]["schedulingGates"],
+            json!({ "name": names::GATE }),
+        );
+        pod["apiVersion"] = "v1".into();
+        pod["kind"] = "Pod".into();
+        pod["metadata"]["name"] = scope.home(spec.home.id).into();
 
-        let mut stateful_set_annotations = annotations.clone();
+        let mut config_map_annotations = annotations.clone();
         let (phase, created) = SessionPhase::Created.annotation();
         let ready_timeout = spec
             .port
             .as_ref()
             .map_or(0, |port| port.ready_timeout.as_millis());
-        stateful_set_annotations.extend([
+        config_map_annotations.extend([
             (phase, created.to_owned()),
             (annotation::VARIABLES, variables),
             (annotation::STARTED_TOKEN, spec.token.to_string()),
@@ -85,28 +91,36 @@ impl SessionManifests {
                 serde_json::to_string(&spec.notes()).map_err(|error| error.to_string())?,
             ),
         ]);
-        let stateful_set = json!({
-            "apiVersion": "apps/v1", "kind": "StatefulSet",
-            "metadata": { "name": name, "labels": session_labels, "annotations": stateful_set_annotations },
-            "spec": {
-                "replicas": SessionPhase::Created.replicas(),
-                "revisionHistoryLimit": 0,
-                "updateStrategy": { "type": "OnDelete" },
-                // The default policy can wait for a pod to be ready before it scales down.
-                "podManagementPolicy": "Parallel",
-                // Gives the pod of each start another name. A delayed `exec` could otherwise reach a later session of this name.
-                "ordinals": { "start": spec.start_id.revision.0 % MAX_ORDINAL },
-                "selector": { "matchLabels": session_labels },
-                "template": pod,
-            },
+        let config_map = json!({
+            "apiVersion": "v1", "kind": "ConfigMap", "immutable": true,
+            "metadata": { "name": name, "labels": session_labels, "annotations": config_map_annotations },
         });
         Ok(Self {
             name,
-            stateful_set,
+            config_map,
+            pod,
             secret,
             service,
             policy,
         })
+    }
+
+    /// Returns the manifest of the ConfigMap. It contains that of the pod, from which a wake creates another one.
+    pub(crate) fn config_map(&self) -> Value {
+        let container = &self.pod["spec"]["containers"][0];
+        let limit = |name: &str| {
+            container["resources"]["limits"][name]
+                .as_str()
+                .unwrap_or("unlimited")
+        };
+        let mut config_map = self.config_map.clone();
+        config_map["data"] = json!({
+            key::POD: self.pod.to_string(), key::CPU_LIMIT: limit("cpu"), key::MEMORY_LIMIT: limit("memory"),
+        });
+        if let Some(port) = container["ports"][0]["containerPort"].as_u64() {
+            config_map["data"][key::PORT] = port.to_string().into();
+        }
+        config_map
     }
 
     /// Returns the manifest of the Secret with the variables. An earlier call may have created its owner, and chosen its name.
@@ -158,13 +172,14 @@ pub(crate) fn claim(
     Ok(claim)
 }
 
-/// Makes the StatefulSet the owner of an object, so that Kubernetes deletes both together. `blockOwnerDeletion` stays
-/// false: it may require an additional permission, and a stop waits for the deletion itself.
-fn with_owner(object: &Value, owner: &SessionRecord) -> Value {
+/// Makes the ConfigMap the owner of an object, so that Kubernetes deletes both together. `blockOwnerDeletion` stays
+/// false: it may require an additional permission, and a stop waits for the deletion itself. Without `controller`, `kubectl drain`
+/// would refuse to evict the pod.
+pub(crate) fn with_owner(object: &Value, owner: &SessionRecord) -> Value {
     let mut object = object.clone();
     object["metadata"]["ownerReferences"] = json!([{
-        "apiVersion": "apps/v1", "kind": "StatefulSet", "name": owner.name, "uid": owner.uid,
-        "controller": false, "blockOwnerDeletion": false,
+        "apiVersion": "v1", "kind": "ConfigMap", "name": owner.name, "uid": owner.uid,
+        "controller": true, "blockOwnerDeletion": false,
     }]);
     object
 }
@@ -218,38 +233,39 @@ mod tests {
         SessionManifests::new(&scope(), &options(), spec).unwrap()
     }
 
-    fn stateful_set(spec: &StartSpec) -> Value {
-        manifests(spec).stateful_set
+    fn config_map(spec: &StartSpec) -> Value {
+        manifests(spec).config_map()
     }
 
     fn container(spec: &StartSpec) -> Value {
-        stateful_set(spec)["spec"]["template"]["spec"]["containers"][0].clone()
+        manifests(spec).pod["spec"]["containers"][0].clone()
     }
 
     fn record(spec: &StartSpec) -> SessionRecord {
-        let mut stateful_set = stateful_set(spec);
-        stateful_set["metadata"]["uid"] = "u1".into();
-        SessionRecord::parse(&serde_json::from_value(stateful_set).unwrap()).unwrap()
+        let mut config_map = config_map(spec);
+        config_map["metadata"]["uid"] = "u1".into();
+        SessionRecord::parse(&serde_json::from_value(config_map).unwrap()).unwrap()
     }
 
     #[test]
-    fn stateful_set_stores_the_start_parameters() {
+    fn config_map_stores_the_start_parameters() {
         let record = record(&spec());
         assert_eq!(record.session, spec().session);
         assert_eq!(
-            (record.start_id, record.started_token, record.replicas),
-            (spec().start_id, FencingToken(7), 0)
+            (record.start_id, record.started_token),
+            (spec().start_id, FencingToken(7))
         );
         assert_eq!(record.phase, SessionPhase::Created);
         assert_eq!(record.notes, spec().notes());
         assert_eq!(record.metadata["cpuLimit"], "250m");
         assert_eq!(record.metadata["memoryLimit"], "67108864");
-        let stateful_set = stateful_set(&spec());
+        let config_map = config_map(&spec());
         assert_eq!(
-            stateful_set["metadata"]["annotations"][annotation::USER],
+            config_map["metadata"]["annotations"][annotation::USER],
             "Alice@example.com"
         );
-        let pod = &stateful_set["spec"]["template"];
+        let pod = manifests(&spec()).pod;
+        assert_eq!(pod["spec"]["restartPolicy"], "Never");
         assert_eq!(pod["metadata"]["annotations"].get(annotation::TOKEN), None);
         assert_eq!(pod["spec"]["automountServiceAccountToken"], false);
         assert_eq!(pod["spec"]["enableServiceLinks"], false);
@@ -262,7 +278,7 @@ mod tests {
         let mut spec = spec();
         spec.env
             .insert("PASSWORD".to_owned(), "open $(sesame)".to_owned());
-        assert!(!stateful_set(&spec).to_string().contains("sesame"));
+        assert!(!config_map(&spec).to_string().contains("sesame"));
         assert_eq!(
             manifests(&spec).secret["stringData"]["PASSWORD"],
             "open $(sesame)"

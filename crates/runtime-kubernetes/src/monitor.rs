@@ -1,4 +1,4 @@
-//! Detects exits and replaced pods of sessions by comparing their current state with what was reported before.
+//! Detects exits and interruptions of sessions by comparing their current state with what was reported before.
 //!
 //! Pure: it receives watch events and the time, and returns [`Finding`]s. Invariant: findings result only from this
 //! comparison, never from a single event. A change that was missed during an interrupted watch is therefore found in
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::object_cache::ObjectCache;
 use crate::pods::ContainerStatus;
-use crate::record::{SessionPhase, SessionRecord};
+use crate::record::{ExitRecord, SessionPhase, SessionRecord};
 use crate::workload::{Workload, session_of};
 
 /// Time within which a start or wake in progress stores that its container runs.
@@ -26,7 +26,7 @@ const RECORD_DELAY: Duration = Duration::from_secs(3);
 pub(crate) enum Finding {
     /// An event to report to the agent.
     Report(RuntimeEvent),
-    /// The pod of the session has changed. Repeated while the StatefulSet does not record the change. The two watches are not
+    /// The pod of the session has changed. Repeated while the ConfigMap does not record the change. The two watches are not
     /// synchronized, so the caller must read the session again.
     Review(SessionName, StartId),
 }
@@ -48,12 +48,10 @@ struct ReportedStatus {
     start_id: StartId,
     token: FencingToken,
     is_exit_reported: bool,
-    /// Whether a start or stop is in progress. If the StatefulSet disappears meanwhile, that action handles it, so no
+    /// Whether a start or stop is in progress. If the ConfigMap disappears meanwhile, that action handles it, so no
     /// exit is reported.
     is_removal_expected: bool,
     scheduling: Scheduling,
-    /// Reason for the eviction of the recorded pod. Kubernetes deletes it with the pod.
-    disruption: Option<String>,
     /// Time since which the container runs although the phase still is `Starting` or `Waking`.
     running_since: Option<Instant>,
 }
@@ -65,54 +63,40 @@ impl ReportedStatus {
             token: record.started_token,
             is_exit_reported: false,
             is_removal_expected: false,
-            scheduling: Scheduling {
-                waits_for: None,
-                replacements: record.replacements.clone(),
-            },
-            disruption: None,
+            scheduling: Scheduling::default(),
             running_since: None,
         }
     }
 
-    /// Returns the exit as a finding unless it was reported before.
-    fn report_exit(&mut self, session: &SessionName, exit: Exit) -> Option<Finding> {
+    /// Returns the event of an exit unless it was reported before.
+    fn report_exit(&mut self, session: &SessionName, ended: &ExitRecord) -> Option<RuntimeEvent> {
         if std::mem::replace(&mut self.is_exit_reported, true) {
             return None;
         }
-        if exit == Exit::Unknown {
-            let reason = format!("session {session} ended with its node");
-            return Some(Finding::Report(RuntimeEvent::Restarted { reason }));
-        }
-        Some(Finding::Report(RuntimeEvent::Exited {
+        // Any other message is the end of the program's output.
+        let is_explained = matches!(ended.exit, Exit::Evicted | Exit::Removed);
+        Some(RuntimeEvent::Exited {
             session: session.clone(),
             start_id: self.start_id,
             token: self.token,
-            exit,
-        }))
-    }
-
-    /// Follows the pods of a started session. Returns true if they need a review.
-    fn update_pods(&mut self, workload: &Workload) -> bool {
-        if let Some(recorded) = workload.pods.iter().find(|pod| pod.uid == workload.record.pod) {
-            self.disruption.clone_from(&recorded.disruption);
-        }
-        let previous = std::mem::replace(&mut self.scheduling, workload.scheduling());
-        previous != self.scheduling || workload.pod_change().is_some()
+            exit: ended.exit,
+            details: is_explained.then(|| ended.message.clone()),
+        })
     }
 }
 
 impl SessionMonitor {
-    pub(crate) fn new(stateful_sets: ApiResource, pods: ApiResource) -> Self {
+    pub(crate) fn new(config_maps: ApiResource, pods: ApiResource) -> Self {
         Self {
-            cache: ObjectCache::new(stateful_sets, pods),
+            cache: ObjectCache::new(config_maps, pods),
             reported: BTreeMap::new(),
             has_reviewed_all: false,
             token: None,
         }
     }
 
-    /// Applies an event of the StatefulSet watch. Returns the session that changed.
-    pub(crate) fn apply_stateful_set(&mut self, event: &Event<DynamicObject>) -> Option<SessionName> {
+    /// Applies an event of the ConfigMap watch. Returns the session that changed.
+    pub(crate) fn apply_config_map(&mut self, event: &Event<DynamicObject>) -> Option<SessionName> {
         if let Event::Delete(last) = event
             && let Ok(record) = SessionRecord::parse(last)
             && let Some(reported) = self.reported.get_mut(&record.session)
@@ -120,7 +104,7 @@ impl SessionMonitor {
             // The last state of the deleted object may be the first one that shows the phase `Stopping`.
             reported.is_removal_expected |= record.phase == SessionPhase::Stopping;
         }
-        self.cache.apply_stateful_set(event);
+        self.cache.apply_config_map(event);
         changed_session(event)
     }
 
@@ -130,9 +114,23 @@ impl SessionMonitor {
         changed_session(event)
     }
 
-    /// Returns the reason for which Kubernetes has evicted the last pod of a session.
-    pub(crate) fn disruption(&self, session: &SessionName) -> Option<String> {
-        self.reported.get(session)?.disruption.clone()
+    /// Returns whether a session has a ConfigMap.
+    pub(crate) fn knows(&self, session: &SessionName) -> bool {
+        self.reported.contains_key(session)
+    }
+
+    /// Takes an exit that the caller has read after [`Finding::Review`]. Returns its event unless it was reported before.
+    pub(crate) fn confirm_exit(
+        &mut self,
+        session: &SessionName,
+        start_id: StartId,
+        ended: &ExitRecord,
+    ) -> Option<RuntimeEvent> {
+        let reported = self.reported.get_mut(session)?;
+        if reported.start_id != start_id {
+            return None;
+        }
+        reported.report_exit(session, ended)
     }
 
     /// Reviews one session, or all of them. The first review always covers all. Of the exits that are already recorded
@@ -168,15 +166,17 @@ impl SessionMonitor {
         now: Instant,
         reports_recorded_exit: impl Fn(StartId) -> bool,
     ) -> Vec<Finding> {
-        // A StatefulSet that another client is deleting counts as removed, even if its pod still exists.
+        // A ConfigMap that another client is deleting counts as removed, even if its pod still exists.
         let workload = workload.filter(|workload| {
             !workload.record.is_being_deleted || workload.record.phase == SessionPhase::Stopping
         });
         let Some(workload) = workload else {
             let reported = self.reported.remove(session);
+            let removed = ExitRecord::new(Exit::Removed, "its ConfigMap was deleted");
             return reported
                 .filter(|reported| !reported.is_removal_expected)
-                .and_then(|mut reported| reported.report_exit(session, Exit::Removed))
+                .and_then(|mut reported| reported.report_exit(session, &removed))
+                .map(Finding::Report)
                 .into_iter()
                 .collect();
         };
@@ -192,51 +192,45 @@ impl SessionMonitor {
             record.phase,
             SessionPhase::Created | SessionPhase::Starting | SessionPhase::Stopping
         );
+
         let mut findings = Vec::new();
-        match (&record.phase, workload.container()) {
-            (SessionPhase::Exited(exit), _) => {
-                let finding = reported.report_exit(session, exit.exit);
+        let running_since = reported.running_since.take();
+        let is_running = matches!(
+            workload.container(),
+            Some(ContainerStatus::Ready | ContainerStatus::NotReady)
+        );
+        // An exit, or an interrupted action, leaves a pod that the leader has to delete.
+        let has_leftover =
+            self.token.is_some() && workload.recorded_pod().is_some_and(|pod| !pod.is_being_deleted);
+        let needs_review = match &record.phase {
+            SessionPhase::Exited(exit) => {
+                let event = reported.report_exit(session, exit);
                 // A halt that a former leader has sent can arrive after the list of the takeover.
                 let is_known = exit.is_halted && self.token.is_none_or(|own| own <= record.token);
                 if !is_known && reports_recorded_exit(record.start_id) {
-                    findings.extend(finding);
+                    findings.extend(event.map(Finding::Report));
                 }
+                has_leftover
             }
-            (
-                SessionPhase::Starting | SessionPhase::Started | SessionPhase::Waking,
-                Some(ContainerStatus::Exited(exit)),
-            ) => {
-                findings.extend(reported.report_exit(session, exit.exit));
-                findings.push(Finding::Review(session.clone(), record.start_id));
-            }
-            (SessionPhase::Started, _) if record.replicas > 0 => {
-                if reported.update_pods(&workload) {
-                    findings.push(Finding::Review(session.clone(), record.start_id));
-                }
-            }
-            (
-                SessionPhase::Starting | SessionPhase::Waking,
-                Some(ContainerStatus::Ready | ContainerStatus::NotReady),
-            ) => {
-                let since = *reported.running_since.get_or_insert(now);
-                if now - since >= record.ready_timeout + RECORD_DELAY {
-                    findings.push(Finding::Review(session.clone(), record.start_id));
-                }
-                return findings;
-            }
-            (
-                SessionPhase::Created
-                | SessionPhase::Starting
-                | SessionPhase::Started
-                | SessionPhase::Waking
-                | SessionPhase::Hibernated
-                | SessionPhase::Stopping,
-                _,
-            ) => {
+            SessionPhase::Created | SessionPhase::Hibernated | SessionPhase::Stopping => {
                 reported.is_exit_reported = false;
+                has_leftover
             }
+            // The leader goes on until the exit is stored.
+            _ if workload.exit().is_some() => self.token.is_some() || !reported.is_exit_reported,
+            SessionPhase::Started => {
+                let previous = std::mem::replace(&mut reported.scheduling, workload.scheduling());
+                previous != reported.scheduling
+            }
+            SessionPhase::Starting | SessionPhase::Waking if is_running => {
+                let since = *reported.running_since.insert(running_since.unwrap_or(now));
+                self.token.is_some() && now - since >= record.ready_timeout + RECORD_DELAY
+            }
+            SessionPhase::Starting | SessionPhase::Waking => false,
+        };
+        if needs_review {
+            findings.push(Finding::Review(session.clone(), record.start_id));
         }
-        reported.running_since = None;
         findings
     }
 }
@@ -251,8 +245,7 @@ fn changed_session(event: &Event<DynamicObject>) -> Option<SessionName> {
 
 #[cfg(test)]
 mod tests {
-    use k8s_openapi::api::apps::v1::StatefulSet;
-    use k8s_openapi::api::core::v1::Pod;
+    use k8s_openapi::api::core::v1::{ConfigMap, Pod};
     use serde_json::{Value, json};
 
     use super::*;
@@ -264,25 +257,26 @@ mod tests {
     }
 
     impl Scenario {
-        fn new(stateful_sets: Vec<DynamicObject>, pods: Vec<DynamicObject>) -> Self {
+        fn new(config_maps: Vec<DynamicObject>, pods: Vec<DynamicObject>) -> Self {
             let mut scenario = Self {
                 monitor: SessionMonitor::new(
-                    ApiResource::erase::<StatefulSet>(&()),
+                    ApiResource::erase::<ConfigMap>(&()),
                     ApiResource::erase::<Pod>(&()),
                 ),
                 start: Instant::now(),
             };
-            scenario.load(stateful_sets, pods);
+            scenario.monitor.token = Some(FencingToken(5));
+            scenario.load(config_maps, pods);
             scenario
         }
 
         /// Replays the list with which a new watch begins.
-        fn load(&mut self, stateful_sets: Vec<DynamicObject>, pods: Vec<DynamicObject>) {
-            self.monitor.apply_stateful_set(&Event::Init);
-            for stateful_set in stateful_sets {
-                self.monitor.apply_stateful_set(&Event::InitApply(stateful_set));
+        fn load(&mut self, config_maps: Vec<DynamicObject>, pods: Vec<DynamicObject>) {
+            self.monitor.apply_config_map(&Event::Init);
+            for config_map in config_maps {
+                self.monitor.apply_config_map(&Event::InitApply(config_map));
             }
-            self.monitor.apply_stateful_set(&Event::InitDone);
+            self.monitor.apply_config_map(&Event::InitDone);
             self.monitor.apply_pod(&Event::Init);
             for pod in pods {
                 self.monitor.apply_pod(&Event::InitApply(pod));
@@ -293,6 +287,15 @@ mod tests {
         /// Reviews all sessions at this number of seconds after the start, and returns the findings as text.
         fn review(&mut self, second: u64) -> Vec<String> {
             self.review_with(second, false)
+        }
+
+        /// Returns whether the exit with code 7 is reported.
+        fn confirm_exit(&mut self) -> bool {
+            let ended = ExitRecord::new(Exit::Code(7), "");
+            let session = SessionName::new("s").unwrap();
+            self.monitor
+                .confirm_exit(&session, StartId::new(1, 1), &ended)
+                .is_some()
         }
 
         fn review_with(&mut self, second: u64, is_started_here: bool) -> Vec<String> {
@@ -309,23 +312,21 @@ mod tests {
         }
     }
 
-    fn stateful_set(phase: &SessionPhase) -> DynamicObject {
-        let mut stateful_set = json!({
+    fn config_map(phase: &SessionPhase) -> DynamicObject {
+        let mut config_map = json!({
             "metadata": {
                 "name": "d", "uid": "u",
                 "labels": { label::SESSION: "s", label::START: "1-1" },
                 "annotations": { annotation::SESSION: "s", annotation::STARTED_TOKEN: "5", annotation::POD: "p" },
             },
-            "spec": { "selector": {}, "template": {} },
         });
         let patch = phase.patch();
-        stateful_set["spec"]["replicas"] = patch["spec"]["replicas"].clone();
         for (name, value) in patch["metadata"]["annotations"].as_object().unwrap() {
             if !value.is_null() {
-                stateful_set["metadata"]["annotations"][name] = value.clone();
+                config_map["metadata"]["annotations"][name] = value.clone();
             }
         }
-        serde_json::from_value(stateful_set).unwrap()
+        serde_json::from_value(config_map).unwrap()
     }
 
     fn pod(container: &Value) -> DynamicObject {
@@ -351,44 +352,38 @@ mod tests {
         }))
     }
 
-    /// Returns a StatefulSet that already stores the exit.
+    /// Returns a ConfigMap that already stores the exit.
     fn recorded_exit() -> DynamicObject {
-        stateful_set(&SessionPhase::Exited(crate::record::ExitRecord {
-            exit: Exit::Code(7),
-            message: String::new(),
-            is_halted: false,
-        }))
+        config_map(&SessionPhase::Exited(ExitRecord::new(Exit::Code(7), "")))
     }
 
     #[test]
     fn exit_is_reported_once_and_recorded_until_stored() {
-        let mut scenario = Scenario::new(vec![stateful_set(&SessionPhase::Started)], vec![ready()]);
+        let mut scenario = Scenario::new(vec![config_map(&SessionPhase::Started)], vec![ready()]);
         assert!(scenario.review(0).is_empty());
         scenario.monitor.apply_pod(&Event::Apply(exited()));
-        assert_eq!(scenario.review(1), ["Code(7)", "review"]);
+        assert_eq!(scenario.review(1), ["review"]);
+        assert!(scenario.confirm_exit() && !scenario.confirm_exit());
         assert_eq!(scenario.review(2), ["review"]);
-        scenario
-            .monitor
-            .apply_stateful_set(&Event::Apply(recorded_exit()));
-        assert!(scenario.review(3).is_empty());
+        scenario.monitor.apply_config_map(&Event::Apply(recorded_exit()));
+        assert_eq!(scenario.review(3), ["review"], "the pod has to be deleted");
         scenario.monitor.apply_pod(&Event::Delete(exited()));
-        scenario
-            .monitor
-            .apply_stateful_set(&Event::Delete(recorded_exit()));
+        assert!(scenario.review(3).is_empty());
+        scenario.monitor.apply_config_map(&Event::Delete(recorded_exit()));
         assert!(
             scenario.review(4).is_empty(),
             "the removal was reported as a second exit"
         );
     }
 
+    /// The watch of pods can lag behind that of ConfigMaps.
     #[test]
-    fn reboot_of_the_node_is_not_reported_as_an_exit() {
-        let mut scenario = Scenario::new(vec![stateful_set(&SessionPhase::Started)], vec![ready()]);
-        scenario.review(0);
-        let lost = json!({ "exitCode": 255, "reason": "Unknown", "startedAt": "2026-01-01T00:00:00Z" });
-        let rebooted = pod(&json!({ "state": { "running": {} }, "lastState": { "terminated": lost } }));
-        scenario.monitor.apply_pod(&Event::Apply(rebooted));
-        assert!(scenario.review(1)[0].starts_with("Restarted"));
+    fn missing_pod_is_read_again_until_its_exit_is_reported() {
+        let mut scenario = Scenario::new(vec![config_map(&SessionPhase::Started)], vec![]);
+        scenario.monitor.token = None;
+        assert_eq!(scenario.review(0), ["review"]);
+        assert!(scenario.confirm_exit());
+        assert!(scenario.review(1).is_empty(), "a standby has nothing to store");
     }
 
     #[test]
@@ -402,23 +397,21 @@ mod tests {
 
     #[test]
     fn deletion_by_another_client_is_reported_and_a_stop_is_not() {
-        let started = stateful_set(&SessionPhase::Started);
+        let started = config_map(&SessionPhase::Started);
         let mut scenario = Scenario::new(vec![started.clone()], vec![ready()]);
         scenario.review(0);
         let mut deleting = started.clone();
         deleting.metadata.deletion_timestamp = serde_json::from_value(json!("2026-01-01T00:00:00Z")).unwrap();
-        scenario.monitor.apply_stateful_set(&Event::Apply(deleting));
+        scenario.monitor.apply_config_map(&Event::Apply(deleting));
         assert_eq!(scenario.review(1), ["Removed"]);
-        scenario
-            .monitor
-            .apply_stateful_set(&Event::Delete(started.clone()));
+        scenario.monitor.apply_config_map(&Event::Delete(started.clone()));
         assert!(scenario.review(2).is_empty());
 
         let mut scenario = Scenario::new(vec![started.clone()], vec![ready()]);
         scenario.review(0);
         scenario
             .monitor
-            .apply_stateful_set(&Event::Delete(stateful_set(&SessionPhase::Stopping)));
+            .apply_config_map(&Event::Delete(config_map(&SessionPhase::Stopping)));
         assert!(scenario.review(1).is_empty());
 
         // The watch was interrupted and missed the deletion. The list of the next watch shows it.
@@ -429,34 +422,15 @@ mod tests {
     }
 
     #[test]
-    fn reason_of_an_eviction_outlives_the_pod() {
-        let mut scenario = Scenario::new(vec![stateful_set(&SessionPhase::Started)], vec![ready()]);
-        scenario.review(0);
-        let mut evicted = exited();
-        evicted.data["status"]["reason"] = "Evicted".into();
-        evicted.data["status"]["message"] = "low on memory".into();
-        scenario.monitor.apply_pod(&Event::Apply(evicted.clone()));
-        assert_eq!(scenario.review(1), ["review"], "an eviction is not an exit");
-        scenario.monitor.apply_pod(&Event::Delete(evicted));
-        assert_eq!(scenario.review(2), ["review"]);
-        assert_eq!(
-            scenario
-                .monitor
-                .disruption(&SessionName::new("s").unwrap())
-                .unwrap(),
-            "low on memory"
-        );
-    }
-
-    #[test]
     fn starting_and_hibernated_sessions_have_no_findings() {
-        let mut scenario = Scenario::new(vec![stateful_set(&SessionPhase::Starting)], vec![]);
+        let mut scenario = Scenario::new(vec![config_map(&SessionPhase::Starting)], vec![pod(&json!({}))]);
         for second in 0..10 {
             assert!(scenario.review(second).is_empty());
         }
+        scenario.monitor.apply_pod(&Event::Delete(ready()));
         scenario
             .monitor
-            .apply_stateful_set(&Event::Apply(stateful_set(&SessionPhase::Hibernated)));
+            .apply_config_map(&Event::Apply(config_map(&SessionPhase::Hibernated)));
         for second in 10..20 {
             assert!(scenario.review(second).is_empty());
         }
@@ -465,12 +439,12 @@ mod tests {
     #[test]
     fn running_session_is_recorded_after_an_interrupted_start() {
         for phase in [SessionPhase::Starting, SessionPhase::Waking] {
-            let mut scenario = Scenario::new(vec![stateful_set(&phase)], vec![ready()]);
+            let mut scenario = Scenario::new(vec![config_map(&phase)], vec![ready()]);
             assert!(scenario.review(0).is_empty() && scenario.review(2).is_empty());
             assert_eq!(scenario.review(3), ["review"]);
             scenario
                 .monitor
-                .apply_stateful_set(&Event::Apply(stateful_set(&SessionPhase::Started)));
+                .apply_config_map(&Event::Apply(config_map(&SessionPhase::Started)));
             assert!(scenario.review(4).is_empty());
         }
     }

@@ -17,10 +17,10 @@ pub(crate) const MANAGER: &str = "regent-agent";
 pub(crate) const CONTAINER: &str = "session";
 /// Name of the home volume in a session's pod.
 pub(crate) const HOME_VOLUME: &str = "home";
+/// Scheduling gate with which each pod is created.
+pub(crate) const GATE: &str = "regent.dev/recorded";
 /// Beginning of the names of the Secrets with the variables of sessions.
 const VARIABLES_PREFIX: &str = "regent-variables-";
-/// Maximum length of the name of a StatefulSet. Kubernetes appends eleven characters, and uses the result as a label.
-const MAX_STATEFUL_SET_NAME: usize = MAX_LABEL - 11;
 
 /// Labels of an object, or those that a selector matches.
 pub(crate) type Labels = BTreeMap<&'static str, String>;
@@ -63,10 +63,8 @@ pub(crate) mod annotation {
     pub(crate) const PHASE: &str = "regent.dev/phase";
     /// Name of the Secret with the variables of a session.
     pub(crate) const VARIABLES: &str = "regent.dev/variables";
-    /// Uid of the pod that was last seen running. Absent while that pod is being replaced.
+    /// Uid of the last pod that was allowed to run.
     pub(crate) const POD: &str = "regent.dev/pod";
-    /// [`Replacements`](regent_runtime::Replacements) as JSON.
-    pub(crate) const REPLACEMENTS: &str = "regent.dev/replacements";
     /// [`ExitRecord`](crate::record::ExitRecord) as JSON.
     pub(crate) const EXIT: &str = "regent.dev/exit";
     /// [`StartNotes`](regent_runtime::StartNotes) as JSON.
@@ -75,6 +73,16 @@ pub(crate) mod annotation {
     pub(crate) const READY_TIMEOUT: &str = "regent.dev/ready-within-ms";
     /// Prefix of the fence's annotation with the highest token of a cluster. The cluster's label follows.
     pub(crate) const FENCE: &str = "fence.regent.dev/";
+}
+
+/// Keys in the data of a session's ConfigMap.
+pub(crate) mod key {
+    /// Manifest of the pod, as JSON.
+    pub(crate) const POD: &str = "pod";
+    /// Main port. Absent if the session has none.
+    pub(crate) const PORT: &str = "port";
+    pub(crate) const CPU_LIMIT: &str = "cpuLimit";
+    pub(crate) const MEMORY_LIMIT: &str = "memoryLimit";
 }
 
 /// Length of the hash of agent and cluster in object names, in hexadecimal digits.
@@ -133,24 +141,11 @@ impl Scope {
         format!("{},{}={session}", self.selector(), label::SESSION)
     }
 
-    /// Returns a label selector for the StatefulSets and pods that use a home, including those of other agents.
-    pub(crate) fn home_selector(&self, home: HomeId) -> String {
-        format!(
-            "{}={},{}={home}",
-            label::CLUSTER,
-            self.cluster_label(),
-            label::HOME
-        )
-    }
-
-    /// Returns the name of a session's StatefulSet, Service and network policy.
+    /// Returns the name of a session's ConfigMap, Service and network policy.
     pub(crate) fn object(&self, session: &SessionName) -> String {
         // The prefix is required: the name of a Service must start with a letter, but that of a session can start with
         // a digit.
-        dns_label(
-            &self.shared_object(&format!("regent-{session}")),
-            MAX_STATEFUL_SET_NAME,
-        )
+        dns_label(&self.shared_object(&format!("regent-{session}")), MAX_LABEL)
     }
 
     /// Returns the name of an object that all sessions share. Only names of sessions start with `regent-`.
@@ -159,14 +154,14 @@ impl Scope {
         format!("{purpose}-{owner}")
     }
 
-    /// Returns the name of a home's claim. It is the same for all agents of a cluster, which may share a namespace.
+    /// Returns the name of a home's claim, and of the pod that uses it. It is the same for all agents of a cluster, which may share a namespace.
     pub(crate) fn home(&self, home: HomeId) -> String {
         dns_label(&format!("home-{home}-{}", self.cluster), MAX_LABEL)
     }
 }
 
 /// Returns a new name for the Secret with the variables of a session. The agent may not read Secrets, so it could not tell one of
-/// an earlier StatefulSet from its own.
+/// an earlier ConfigMap from its own.
 pub(crate) fn new_variables() -> String {
     format!("{VARIABLES_PREFIX}{:016x}", rand::random::<u64>())
 }
@@ -178,13 +173,11 @@ pub(crate) fn is_secret_of_session(name: &str) -> bool {
 
 /// Returns whether a claim is a home of any cluster, or an ephemeral volume, which is named after the pod of its session.
 pub(crate) fn is_claim_of_session(name: &str) -> bool {
-    let is_home = name
-        .strip_prefix("home-")
-        .is_some_and(|id| id.starts_with(|c: char| c.is_ascii_digit()));
-    is_home || name.starts_with("regent-")
+    name.strip_prefix("home-")
+        .is_some_and(|id| id.starts_with(|c: char| c.is_ascii_digit()))
 }
 
-/// Returns the name of the `ConfigMap` that holds an agent's fence.
+/// Returns the name of the ConfigMap that holds an agent's fence.
 pub(crate) fn fence(agent: &AgentId) -> String {
     dns_label(&format!("regent-agent-{agent}"), MAX_LABEL)
 }

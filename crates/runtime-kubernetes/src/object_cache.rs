@@ -1,4 +1,4 @@
-//! Cache of the agent's StatefulSets and pods, kept current by watch events.
+//! Cache of the agent's ConfigMaps and pods, kept current by watch events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,20 +15,20 @@ use crate::workload::{Workload, group};
 
 #[derive(Debug)]
 pub(crate) struct ObjectCache {
-    stateful_sets: Writer<DynamicObject>,
+    config_maps: Writer<DynamicObject>,
     pods: Writer<DynamicObject>,
 }
 
 impl ObjectCache {
-    pub(crate) fn new(stateful_sets: ApiResource, pods: ApiResource) -> Self {
+    pub(crate) fn new(config_maps: ApiResource, pods: ApiResource) -> Self {
         Self {
-            stateful_sets: Writer::new(stateful_sets),
+            config_maps: Writer::new(config_maps),
             pods: Writer::new(pods),
         }
     }
 
-    pub(crate) fn apply_stateful_set(&mut self, event: &Event<DynamicObject>) {
-        self.stateful_sets.apply_watcher_event(event);
+    pub(crate) fn apply_config_map(&mut self, event: &Event<DynamicObject>) {
+        self.config_maps.apply_watcher_event(event);
     }
 
     pub(crate) fn apply_pod(&mut self, event: &Event<DynamicObject>) {
@@ -37,9 +37,9 @@ impl ObjectCache {
 
     /// Returns whether the first list of both kinds is complete.
     pub(crate) fn is_loaded(&self) -> bool {
-        let stateful_sets = self.stateful_sets.as_reader();
+        let config_maps = self.config_maps.as_reader();
         let pods = self.pods.as_reader();
-        let loaded = futures::future::join(stateful_sets.wait_until_ready(), pods.wait_until_ready());
+        let loaded = futures::future::join(config_maps.wait_until_ready(), pods.wait_until_ready());
         loaded.now_or_never().is_some()
     }
 
@@ -49,11 +49,8 @@ impl ObjectCache {
             let label = object.labels().get(label::SESSION);
             label.is_some_and(|name| session.is_none_or(|session| session.as_str() == name))
         };
-        let stateful_sets = self.stateful_sets.as_reader().state_filter(is_selected);
+        let config_maps = self.config_maps.as_reader().state_filter(is_selected);
         let pods = self.pods.as_reader().state_filter(is_selected);
-        group(
-            stateful_sets.iter().map(Arc::as_ref),
-            pods.iter().map(Arc::as_ref),
-        )
+        group(config_maps.iter().map(Arc::as_ref), pods.iter().map(Arc::as_ref))
     }
 }

@@ -158,7 +158,7 @@ pub(crate) fn bypasses_network_policies(pod: &Value) -> bool {
         || fields(&pod["metadata"]["annotations"]).any(|(key, _)| NETWORK_ANNOTATIONS.contains(&key))
 }
 
-/// Finds Secrets, `ConfigMap`s and claims by the names of their fields, at any depth. That includes the credentials of all types of
+/// Finds Secrets, ConfigMaps and claims by the names of their fields, at any depth. That includes the credentials of all types of
 /// volumes.
 fn check_references(permissions: &[Permission], value: &Value) -> Result<(), String> {
     let require_named = |kind, name: &Value| {

@@ -113,6 +113,9 @@ pub(crate) fn pod(options: &KubernetesOptions, spec: &StartSpec, ports: &[Port])
     }
     Ok(json!({
         "containers": [container],
+        "restartPolicy": "Never",
+        // A browser refuses a profile that was locked under another host name.
+        "hostname": regent_runtime::HOST_NAME,
         "volumes": volumes,
         "securityContext": security::pod_context(options, &container),
         // Sessions get no access to the Kubernetes API and no environment variables of other Services.
@@ -139,16 +142,6 @@ pub(crate) fn attach(pod: &mut Value, claim: &str, variables: &str) {
                 None => HOME_FOLDER.into(),
             };
         }
-    }
-}
-
-/// Sets the host name of a patched pod template. A StatefulSet overwrites the field `hostname`, so this needs the feature gate
-/// `HostnameOverride`. Without it, the API server drops the field.
-pub(crate) fn set_host_name(pod: &mut Value) {
-    let spec = &mut pod["spec"];
-    let is_allowed = spec["hostNetwork"] != true && spec["setHostnameAsFQDN"] != true;
-    if is_allowed && spec["hostnameOverride"].is_null() {
-        spec["hostnameOverride"] = regent_runtime::HOST_NAME.into();
     }
 }
 

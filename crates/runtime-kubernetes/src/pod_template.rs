@@ -151,6 +151,12 @@ fn check_metadata(before: &Value, after: &Value) -> Result<(), String> {
 
 fn check_spec(before: &Value, after: &Value) -> Result<(), String> {
     check_unchanged(before, after, &POD_FIELDS)?;
+    // Kubernetes allows no scheduling gate on a pod that already has its machine.
+    if !after["nodeName"].is_null() {
+        return Err(
+            "podTemplate cannot set `nodeName`; use a `nodeSelector` for kubernetes.io/hostname".to_owned(),
+        );
+    }
     if items(&after["volumes"]).any(|volume| volume["name"] == HOME_VOLUME) {
         return Err(format!(
             "podTemplate cannot define the volume `{HOME_VOLUME}`, which is the home; choose another name"

@@ -1,6 +1,6 @@
 //! Reads the status of a session's pod, and classifies the reasons that kubelets and schedulers report.
 //!
-//! The exit of a container ends the session. The end of a pod does not, because Kubernetes creates another one.
+//! The exit code of a container counts only if Kubernetes has not ended the pod: many programs answer SIGTERM with 0.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use k8s_openapi::jiff::Timestamp;
@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::merge::items;
-use crate::names::{CONTAINER, label};
+use crate::names::{CONTAINER, GATE, label};
 use crate::problem::{Problem, ProblemKind};
 use crate::record::ExitRecord;
 
@@ -82,21 +82,21 @@ pub(crate) struct Blocker {
 #[expect(clippy::struct_excessive_bools, reason = "they are independent")]
 pub(crate) struct PodStatus {
     pub(crate) name: String,
-    pub(crate) uid: Option<String>,
+    pub(crate) uid: String,
     pub(crate) start_id: Option<StartId>,
-    /// Uid of its StatefulSet.
+    /// Uid of its ConfigMap.
     pub(crate) owner: Option<String>,
     pub(crate) is_being_deleted: bool,
     /// Grace period of the deletion in seconds.
     pub(crate) deletion_grace: Option<i64>,
-    /// Whether Kubernetes has ended the pod. A pod never ends because of its program, since its containers are always restarted.
-    is_evicted: bool,
-    /// Reason that Kubernetes gives for an eviction.
-    pub(crate) disruption: Option<String>,
+    /// Reason why Kubernetes ends the pod before its program has exited. After a deletion, it is lost once the program has exited.
+    pub(crate) eviction: Option<String>,
+    /// Whether Regent's scheduling gate still keeps it from running.
+    pub(crate) is_gated: bool,
     /// Whether its machine has stopped reporting on it. The program may still run there.
     pub(crate) is_unreachable: bool,
     /// Whether no container of the pod runs or will run again: the pod is being deleted and its container has exited,
-    /// or the pod has failed.
+    /// or the pod has ended.
     pub(crate) is_finished: bool,
     pub(crate) container: ContainerStatus,
     /// Whether the agent connects to the address of the pod, and not through the API server.
@@ -117,24 +117,27 @@ impl PodStatus {
         let phase = status["phase"].as_str();
         let is_terminated = matches!(phase, Some("Failed" | "Succeeded"));
         let has_exited = !containers.is_empty() && containers.iter().all(in_state("terminated"));
-        let disruption = condition(status, "DisruptionTarget", "True").unwrap_or(status);
+        let (container, eviction) = if let Some(exit) = exit_for_disk_use(status) {
+            (ContainerStatus::Exited(exit), None)
+        } else {
+            let container = container_status(status, containers);
+            let eviction = eviction(status, &container, is_being_deleted || is_terminated);
+            (container, eviction)
+        };
         let start_id = pod.labels().get(label::START);
         Self {
             name: pod.name_any(),
-            uid: pod.uid(),
+            uid: pod.uid().unwrap_or_default(),
             start_id: start_id.and_then(|number| number.parse().ok()),
             owner: pod.owner_references().first().map(|owner| owner.uid.clone()),
             is_being_deleted,
             deletion_grace: pod.metadata.deletion_grace_period_seconds,
-            // A kubelet that evicts a pod can report the exit of its container before the phase.
-            is_evicted: is_terminated
-                || status["reason"] == "Evicted"
-                || disruption["reason"] == "TerminationByKubelet",
-            disruption: text(&disruption["message"]),
+            eviction,
+            is_gated: items(&pod.data["spec"]["schedulingGates"]).any(|gate| gate["name"] == GATE),
             is_unreachable: !is_terminated && is_unreachable(pod),
             is_finished: is_terminated && !containers.iter().any(in_state("running"))
                 || is_being_deleted && has_exited,
-            container: container_status(status, containers),
+            container,
             is_direct: pod.labels().contains_key(label::DIRECT),
             ip: text(&status["podIP"]),
             node: text(&pod.data["spec"]["nodeName"]),
@@ -154,10 +157,29 @@ impl PodStatus {
     }
 }
 
-/// Returns the pod that currently runs this start, unless it is being deleted or was evicted.
-pub(crate) fn current(pods: &[PodStatus], start_id: StartId) -> Option<&PodStatus> {
-    pods.iter()
-        .find(|pod| pod.start_id == Some(start_id) && !pod.is_being_deleted && !pod.is_evicted)
+/// Returns the exit of a pod that the kubelet has evicted for exceeding its own storage limit. Another run would exceed it again.
+fn exit_for_disk_use(status: &Value) -> Option<ExitRecord> {
+    let message = status["message"].as_str()?;
+    // An eviction for the pressure on a machine has this condition.
+    let is_own_fault = condition(status, "DisruptionTarget", "True").is_none() && message.contains("exceed");
+    (status["reason"] == "Evicted" && is_own_fault).then(|| ExitRecord::new(Exit::OutOfDisk, message.trim()))
+}
+
+/// Returns the reason why Kubernetes ends a pod, unless its container has ended by itself.
+fn eviction(status: &Value, container: &ContainerStatus, is_ending: bool) -> Option<String> {
+    let disruption = condition(status, "DisruptionTarget", "True").unwrap_or(status);
+    // A kubelet reports its own eviction together with the exit that this causes.
+    let is_by_kubelet = status["reason"] == "Evicted" || disruption["reason"] == "TerminationByKubelet";
+    let has_own_end = match container {
+        ContainerStatus::Exited(_) => true,
+        ContainerStatus::Blocked(blocker) => blocker.is_permanent,
+        ContainerStatus::Ready | ContainerStatus::NotReady | ContainerStatus::Creating => false,
+    };
+    if !is_by_kubelet && (has_own_end || !is_ending) {
+        return None;
+    }
+    let message = disruption["message"].as_str().unwrap_or("its pod was deleted");
+    Some(message.trim().to_owned())
 }
 
 fn is_unreachable(pod: &DynamicObject) -> bool {
@@ -224,8 +246,7 @@ fn container_status(status: &Value, containers: &[Value]) -> ContainerStatus {
 
 fn status_of(container: &Value) -> ContainerStatus {
     let state = &container["state"];
-    // If the container was restarted, `lastState` describes the exit before the restart. That exit counts, even if the
-    // restarted container has exited as well.
+    // A kubelet restarts init containers that are sidecars. `lastState` then describes the exit before the restart.
     let exits = [&container["lastState"]["terminated"], &state["terminated"]];
     if let Some(status) = exits.into_iter().find_map(exit_status) {
         return status;
@@ -300,16 +321,18 @@ fn exit_status(terminated: &Value) -> Option<ContainerStatus> {
     let exit = match (reason, number("signal"), number("exitCode").unwrap_or_default()) {
         ("OOMKilled", _, _) => Exit::OutOfMemory,
         // Containerd reports this for the containers that ran when their node went down.
-        ("Unknown", _, 255) => Exit::Unknown,
+        ("Unknown", _, 255) => {
+            let rebooted = ExitRecord::new(Exit::Evicted, "its machine has restarted");
+            return Some(ContainerStatus::Exited(rebooted));
+        }
         (_, Some(signal), _) if signal > 0 => Exit::Signal(signal),
         (_, _, code) if (1..=MAX_SIGNAL).contains(&(code - SIGNAL_BASE)) => Exit::Signal(code - SIGNAL_BASE),
         (_, _, code) => Exit::Code(code),
     };
-    Some(ContainerStatus::Exited(ExitRecord {
+    Some(ContainerStatus::Exited(ExitRecord::new(
         exit,
-        message: message.unwrap_or_default().to_owned(),
-        is_halted: false,
-    }))
+        message.unwrap_or_default(),
+    )))
 }
 
 #[cfg(test)]
@@ -498,24 +521,29 @@ mod tests {
     }
 
     #[test]
-    fn deleted_failed_and_older_pods_are_not_current() {
-        let running = status_with(&json!({ "ready": true, "state": { "running": {} } }));
-        let named = |name: &str, pod: PodStatus| PodStatus {
-            name: name.to_owned(),
-            ..pod
-        };
-        let older = PodStatus {
-            start_id: Some(StartId::new(1, 0)),
-            ..pod(&running)
-        };
-        let pods = [
-            named("evicted", pod(&json!({ "phase": "Failed" }))),
-            named("deleted", deleted(&running)),
-            named("older", older),
-            named("current", pod(&running)),
-        ];
-        let name = |pods: &[PodStatus]| current(pods, StartId::new(1, 1)).map(|pod| pod.name.clone());
-        assert_eq!(name(&pods).as_deref(), Some("current"));
-        assert_eq!(name(&pods[..3]), None);
+    fn eviction_is_an_end_that_the_program_has_not_chosen() {
+        let running = status_with(&json!({ "state": { "running": {} } }));
+        let mut exited =
+            status_with(&json!({ "state": { "terminated": { "exitCode": 3, "startedAt": STARTED } } }));
+        exited["phase"] = "Failed".into();
+        assert_eq!(pod(&running).eviction, None);
+        assert_eq!(deleted(&running).eviction.unwrap(), "its pod was deleted");
+        assert_eq!(pod(&exited).eviction, None);
+        assert_eq!(deleted(&exited).eviction, None);
+
+        exited["reason"] = "Evicted".into();
+        exited["message"] = "low on memory".into();
+        assert_eq!(pod(&exited).eviction.unwrap(), "low on memory");
+        exited["message"] =
+            "Pod ephemeral local storage usage exceeds the total limit of containers 1Mi. ".into();
+        let full = pod(&exited);
+        assert_eq!(full.eviction, None);
+        assert!(matches!(full.container, ContainerStatus::Exited(end) if end.exit == Exit::OutOfDisk));
+        let refused = json!({ "phase": "Failed", "reason": "OutOfcpu", "message": "too little CPU" });
+        assert_eq!(pod(&refused).eviction.unwrap(), "too little CPU");
+        assert_eq!(
+            exit(&json!({ "exitCode": 255, "reason": "Unknown" })),
+            Exit::Evicted
+        );
     }
 }

@@ -52,7 +52,7 @@ impl Backend {
         }
     }
 
-    /// Returns the StatefulSet and pods of a session in any state.
+    /// Returns the ConfigMap and pods of a session in any state.
     pub(crate) async fn existing_workload(
         &self,
         session: &SessionName,

@@ -1,8 +1,10 @@
-//! Problems that keep a session's pod from running.
+//! Problems that keep a session's pod from running, and whether a start waits for their end.
 
 use std::fmt;
 
-use regent_runtime::Exit;
+use regent_runtime::{Exit, RuntimeError, SessionRef};
+
+use crate::api::ApiError;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Problem {
@@ -63,5 +65,31 @@ impl fmt::Display for Problem {
             Some(message) => write!(f, "{}: {message}", self.kind),
             None => self.kind.fmt(f),
         }
+    }
+}
+
+/// Converts a rejected creation. An invalid object means that the start request is invalid.
+pub(crate) fn create_error(error: ApiError, object: &str, session: &SessionRef) -> RuntimeError {
+    if error.is_invalid() {
+        return RuntimeError::InvalidSpec {
+            session: session.session.clone(),
+            reason: error.to_string(),
+        };
+    }
+    error.with_context(format!("cannot create {object}"))
+}
+
+/// Lets a start or wake wait after a failed request that may succeed later: a quota is full, or the API server or one of its
+/// admission webhooks does not answer. The program may already run, so such a start must not be rolled back.
+pub(crate) fn wait_if_temporary(error: RuntimeError) -> RuntimeError {
+    match error {
+        RuntimeError::Engine {
+            what,
+            retryable: true,
+            source,
+        } => RuntimeError::Waiting {
+            condition: format!("Kubernetes ({what}: {source})"),
+        },
+        other => other,
     }
 }

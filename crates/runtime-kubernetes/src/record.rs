@@ -1,19 +1,19 @@
-//! State of a session as stored in its StatefulSet: phase, exit and start parameters.
+//! State of a session as stored in its ConfigMap: phase, exit and start parameters.
 //!
-//! The StatefulSet is the only record of a session. Invariant: the phase determines the number of pods, and one patch
-//! writes both. After a crash, another replica can therefore see what was intended.
+//! The ConfigMap is the only record of a session. Invariant: one patch writes a phase that has a pod, and the uid of that pod. No
+//! other pod of the session runs, and a pod that is missing has ended.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kube::ResourceExt as _;
 use kube::api::DynamicObject;
-use regent_runtime::{Exit, Replacements, RuntimeError, StartId, StartNotes};
+use regent_runtime::{Exit, RuntimeError, StartId, StartNotes};
 use regent_types::{FencingToken, SessionName};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::names::{annotation, label, token_of};
+use crate::names::{annotation, key, label, token_of};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum SessionPhase {
@@ -21,12 +21,12 @@ pub(crate) enum SessionPhase {
     Created,
     /// Not seen running yet. A start that fails in this phase is rolled back.
     Starting,
-    /// Was seen running. Later problems are reported, and Kubernetes repairs them.
+    /// Was seen running.
     Started,
     Hibernated,
     /// Woken, and not seen running yet. A wake that fails in this phase hibernates the session again.
     Waking,
-    /// The container exited, or an agent halted it.
+    /// The container exited, the pod was lost, or an agent halted it.
     Exited(ExitRecord),
     /// An agent is removing the session, so its disappearance is expected.
     Stopping,
@@ -44,8 +44,18 @@ pub(crate) struct ExitRecord {
     pub(crate) is_halted: bool,
 }
 
+impl ExitRecord {
+    pub(crate) fn new(exit: Exit, message: &str) -> Self {
+        Self {
+            exit,
+            message: message.to_owned(),
+            is_halted: false,
+        }
+    }
+}
+
 impl SessionPhase {
-    /// Returns the annotation value. Existing StatefulSets carry these values, so they must not change.
+    /// Returns the annotation value. Existing ConfigMaps carry these values, so they must not change.
     fn as_str(&self) -> &'static str {
         match self {
             Self::Created => "created",
@@ -65,27 +75,24 @@ impl SessionPhase {
             "started" => Self::Started,
             "hibernated" => Self::Hibernated,
             "waking" => Self::Waking,
-            "ended" => Self::Exited(exit.and_then(|exit| serde_json::from_str(exit).ok()).unwrap_or(
-                ExitRecord {
-                    exit: Exit::Unknown,
-                    message: String::new(),
-                    is_halted: false,
-                },
-            )),
+            "ended" => {
+                let stored = exit.and_then(|exit| serde_json::from_str(exit).ok());
+                Self::Exited(stored.unwrap_or(ExitRecord::new(Exit::Unknown, "")))
+            }
             "stopping" => Self::Stopping,
             _ => return None,
         })
     }
 
-    /// Returns the number of pods in this phase.
-    pub(crate) fn replicas(&self) -> i64 {
+    /// Returns whether the pod of the session should run in this phase.
+    pub(crate) fn has_pod(&self) -> bool {
         match self {
-            Self::Starting | Self::Started | Self::Waking => 1,
-            Self::Created | Self::Hibernated | Self::Exited(_) | Self::Stopping => 0,
+            Self::Starting | Self::Started | Self::Waking => true,
+            Self::Created | Self::Hibernated | Self::Exited(_) | Self::Stopping => false,
         }
     }
 
-    /// Returns the patch that moves a StatefulSet to this phase.
+    /// Returns the patch that moves a ConfigMap to this phase.
     pub(crate) fn patch(&self) -> Value {
         let exit = match self {
             Self::Exited(exit) => json!(serde_json::to_string(exit).unwrap_or_default()),
@@ -96,40 +103,34 @@ impl SessionPhase {
             | Self::Waking
             | Self::Stopping => Value::Null,
         };
-        json!({
-            "metadata": { "annotations": { annotation::PHASE: self.as_str(), annotation::EXIT: exit } },
-            "spec": { "replicas": self.replicas() },
-        })
+        json!({ "metadata": { "annotations": { annotation::PHASE: self.as_str(), annotation::EXIT: exit } } })
     }
 
-    /// Returns the phase annotation for a new StatefulSet.
+    /// Returns the phase annotation for a new ConfigMap.
     pub(crate) fn annotation(&self) -> (&'static str, &'static str) {
         (annotation::PHASE, self.as_str())
     }
 }
 
-/// A session as read from its StatefulSet.
+/// A session as read from its ConfigMap.
 #[derive(Debug, Clone)]
 pub(crate) struct SessionRecord {
-    /// Name of the StatefulSet.
+    /// Name of the ConfigMap.
     pub(crate) name: String,
     pub(crate) uid: String,
-    /// Resource version at which the StatefulSet was read.
+    /// Resource version at which the ConfigMap was read.
     pub(crate) version: String,
     pub(crate) session: SessionName,
     pub(crate) start_id: StartId,
     pub(crate) started_token: FencingToken,
     pub(crate) phase: SessionPhase,
     pub(crate) is_being_deleted: bool,
-    /// Requested number of pods. Differs from that of the phase if a user scaled the StatefulSet.
-    pub(crate) replicas: i64,
     /// Token of the last write.
     pub(crate) token: FencingToken,
     /// Name of the Secret with the variables.
     pub(crate) variables: String,
-    /// Uid of the pod that was last seen running, unless its replacement was counted.
+    /// Uid of the last pod that was allowed to run.
     pub(crate) pod: Option<String>,
-    pub(crate) replacements: Option<Replacements>,
     pub(crate) notes: StartNotes,
     pub(crate) port: Option<u16>,
     /// Timeout for the port to accept connections.
@@ -139,21 +140,18 @@ pub(crate) struct SessionRecord {
 }
 
 impl SessionRecord {
-    /// Reads a StatefulSet of this agent. Fails if another client removed or changed Regent's labels or annotations.
-    pub(crate) fn read(stateful_set: &DynamicObject) -> Result<Self, RuntimeError> {
-        Self::parse(stateful_set).map_err(|reason| RuntimeError::Engine {
-            what: format!(
-                "cannot read the session from StatefulSet {}",
-                stateful_set.name_any()
-            ),
+    /// Reads a ConfigMap of this agent. Fails if another client removed or changed Regent's labels or annotations.
+    pub(crate) fn read(config_map: &DynamicObject) -> Result<Self, RuntimeError> {
+        Self::parse(config_map).map_err(|reason| RuntimeError::Engine {
+            what: format!("cannot read the session from ConfigMap {}", config_map.name_any()),
             retryable: false,
             source: reason.into(),
         })
     }
 
-    /// Parses a StatefulSet. The error text names the missing or invalid field.
-    pub(crate) fn parse(stateful_set: &DynamicObject) -> Result<Self, String> {
-        let meta = &stateful_set.metadata;
+    /// Parses a ConfigMap. The error text names the missing or invalid field.
+    pub(crate) fn parse(config_map: &DynamicObject) -> Result<Self, String> {
+        let meta = &config_map.metadata;
         let annotation = |name: &str| {
             let found = meta.annotations.as_ref().and_then(|all| all.get(name));
             found.map(String::as_str)
@@ -163,13 +161,9 @@ impl SessionRecord {
             found.map(String::as_str)
         };
         let invalid = |field: &str| format!("{field} is missing or invalid");
-        let spec = &stateful_set.data["spec"];
-        let container = &spec["template"]["spec"]["containers"][0];
-        let mut metadata = BTreeMap::new();
-        for (name, limit) in [("cpuLimit", "cpu"), ("memoryLimit", "memory")] {
-            let limit = container["resources"]["limits"][limit].as_str();
-            metadata.insert(name.to_owned(), limit.unwrap_or("unlimited").to_owned());
-        }
+        let data = |name: &str| config_map.data["data"][name].as_str();
+        let limits = [key::CPU_LIMIT, key::MEMORY_LIMIT];
+        let metadata = limits.map(|name| (name.to_owned(), data(name).unwrap_or_default().to_owned()));
         Ok(Self {
             name: meta.name.clone().ok_or_else(|| invalid("metadata.name"))?,
             uid: meta.uid.clone().ok_or_else(|| invalid("metadata.uid"))?,
@@ -187,18 +181,13 @@ impl SessionRecord {
                 .and_then(|phase| SessionPhase::parse(phase, annotation(annotation::EXIT)))
                 .ok_or_else(|| invalid(annotation::PHASE))?,
             is_being_deleted: meta.deletion_timestamp.is_some(),
-            replicas: spec["replicas"].as_i64().unwrap_or(1),
             token: token_of(meta.annotations.as_ref()),
             variables: annotation(annotation::VARIABLES).unwrap_or_default().to_owned(),
             pod: annotation(annotation::POD).map(str::to_owned),
-            replacements: annotation(annotation::REPLACEMENTS)
-                .and_then(|text| serde_json::from_str(text).ok()),
             notes: annotation(annotation::NOTES)
                 .and_then(|text| serde_json::from_str(text).ok())
                 .unwrap_or_default(),
-            port: container["ports"][0]["containerPort"]
-                .as_u64()
-                .and_then(|port| u16::try_from(port).ok()),
+            port: data(key::PORT).and_then(|port| port.parse().ok()),
             ready_timeout: annotation(annotation::READY_TIMEOUT)
                 .and_then(|number| number.parse().ok())
                 .map(Duration::from_millis)
@@ -207,9 +196,15 @@ impl SessionRecord {
                 .creation_timestamp
                 .as_ref()
                 .and_then(|time| u64::try_from(time.0.as_millisecond()).ok()),
-            metadata,
+            metadata: metadata.into(),
         })
     }
+}
+
+/// Returns the manifest of a session's pod, or `null` if its ConfigMap has none.
+pub(crate) fn pod_manifest(config_map: &DynamicObject) -> Value {
+    let text = config_map.data["data"][key::POD].as_str().unwrap_or_default();
+    serde_json::from_str(text).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, TryFutureExt as _};
 use futures::stream::BoxStream;
 use regent_runtime::disk::{DiskTarget, DiskUsage};
 use regent_runtime::exec::{LogStream, StartedProgram};
@@ -25,6 +25,7 @@ use crate::backend::Backend;
 use crate::fence::ConfigMapFence;
 use crate::names::Scope;
 use crate::options::KubernetesOptions;
+use crate::problem::wait_if_temporary;
 use crate::{pod_template, watch};
 
 /// Runs sessions as pods of a Kubernetes cluster. Must be used within a tokio runtime.
@@ -37,7 +38,7 @@ pub struct KubernetesRuntime {
 }
 
 impl KubernetesRuntime {
-    /// Connects to the API server and creates the agent's `ConfigMap` if it is missing. [`Runtime::list`] returns
+    /// Connects to the API server and creates the agent's ConfigMap if it is missing. [`Runtime::list`] returns
     /// sessions only after [`Runtime::set_cluster`].
     ///
     /// The future is boxed so that the caller's crate does not compile the client again.
@@ -105,7 +106,7 @@ impl Runtime for KubernetesRuntime {
     }
 
     fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
-        Box::pin(self.backend.start(spec))
+        Box::pin(self.backend.start(spec).map_err(wait_if_temporary))
     }
 
     fn stop<'a>(
@@ -150,7 +151,7 @@ impl Runtime for KubernetesRuntime {
     }
 
     fn wake<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
-        Box::pin(self.backend.wake(session))
+        Box::pin(self.backend.wake(session).map_err(wait_if_temporary))
     }
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<Observed>, RuntimeError>> {

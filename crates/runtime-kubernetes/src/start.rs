@@ -8,11 +8,12 @@ use kube::api::{DeleteParams, DynamicObject};
 use regent_runtime::{FULL_GRACE, Observed, ObservedState, RuntimeError, SessionRef, StartSpec};
 use serde_json::Value;
 
-use crate::api::{ApiError, ResourceClient};
+use crate::api::ResourceClient;
 use crate::backend::Backend;
 use crate::fenced_write::MAX_ATTEMPTS;
 use crate::home_user;
 use crate::manifests::SessionManifests;
+use crate::problem::{create_error, wait_if_temporary};
 use crate::record::{SessionPhase, SessionRecord};
 
 impl Backend {
@@ -47,7 +48,7 @@ impl Backend {
         };
         self.require_folders(&spec.session, &spec.folders).await?;
 
-        let pod = &mut manifests.stateful_set["spec"]["template"];
+        let pod = &mut manifests.pod;
         let user = home_user::record(spec, pod);
         let recorded = self.ensure_home(spec, &user).await?;
         if recorded.as_ref().is_some_and(|recorded| *recorded != user) {
@@ -75,7 +76,7 @@ impl Backend {
         manifests: &SessionManifests,
         session: &SessionRef,
     ) -> Result<Observed, RuntimeError> {
-        let record = match Box::pin(self.find_or_create_stateful_set(manifests, session)).await {
+        let record = match Box::pin(self.find_or_create_config_map(manifests, session)).await {
             Err(RuntimeError::StopIncomplete { left, .. }) => {
                 return Err(RuntimeError::Waiting {
                     condition: format!("the end of its previous start: {left}"),
@@ -86,6 +87,7 @@ impl Backend {
         match record.phase {
             SessionPhase::Created | SessionPhase::Starting => {
                 let started = Box::pin(self.run_first_pod(manifests, &record, session)).await;
+                let started = started.map_err(wait_if_temporary);
                 if !matches!(started, Ok(()) | Err(RuntimeError::Waiting { .. })) {
                     self.roll_back(session).await;
                 }
@@ -99,43 +101,43 @@ impl Backend {
         self.observe(session).await
     }
 
-    /// Returns the StatefulSet of this start. Creates it if it does not exist, after removing older starts.
-    async fn find_or_create_stateful_set(
+    /// Returns the ConfigMap of this start. Creates it if it does not exist, after removing older starts.
+    async fn find_or_create_config_map(
         &self,
         manifests: &SessionManifests,
         session: &SessionRef,
     ) -> Result<SessionRecord, RuntimeError> {
-        let stateful_sets = self.client.stateful_sets();
+        let config_maps = self.client.config_maps();
         for _ in 0..MAX_ATTEMPTS {
-            if let Some(found) = stateful_sets.mark(&manifests.name, session.token).await? {
+            if let Some(found) = config_maps.mark(&manifests.name, session.token).await? {
                 let record = SessionRecord::read(&found)?;
                 let is_being_removed = record.is_being_deleted || record.phase == SessionPhase::Stopping;
                 if record.start_id == session.start_id && !is_being_removed {
                     return Ok(record);
                 }
-                // Fails if the StatefulSet belongs to a newer start.
+                // Fails if the ConfigMap belongs to a newer start.
                 self.remove_session(session, FULL_GRACE).await?;
             } else {
-                // Another client may have deleted a StatefulSet without waiting for its pod.
+                // Another client may have deleted a ConfigMap without waiting for its pod.
                 Box::pin(self.wait_until_removed(session, FULL_GRACE)).await?;
             }
 
-            match stateful_sets.create(&manifests.stateful_set).await {
+            match config_maps.create(&manifests.config_map()).await {
                 Ok(created) => {
-                    tracing::info!(start = %session.start_id, name = manifests.name, "created StatefulSet");
+                    tracing::info!(start = %session.start_id, name = manifests.name, "created ConfigMap");
                     return SessionRecord::read(&created);
                 }
                 Err(error) if error.is_already_exists() || error.is_conflict() => {}
                 Err(error) => {
                     return Err(create_error(
                         error,
-                        &stateful_sets.display_name(&manifests.name),
+                        &config_maps.display_name(&manifests.name),
                         session,
                     ));
                 }
             }
         }
-        Err(stateful_sets.too_many_conflicts(&manifests.name))
+        Err(config_maps.too_many_conflicts(&manifests.name))
     }
 
     async fn run_first_pod(
@@ -146,7 +148,7 @@ impl Backend {
     ) -> Result<(), RuntimeError> {
         if record.phase == SessionPhase::Created {
             self.ensure_other_objects(manifests, record, session).await?;
-            self.request_pod(session, record, &SessionPhase::Starting).await?;
+            self.create_pod(session, record, &SessionPhase::Starting).await?;
         }
         self.wait_until_running(session, record).await
     }
@@ -179,7 +181,7 @@ impl Backend {
         Ok(())
     }
 
-    /// Creates an object that has the name of its StatefulSet. Replaces one that a former leader created for an earlier start.
+    /// Creates an object that has the name of its ConfigMap. Replaces one that a former leader created for an earlier start.
     async fn ensure_object(
         &self,
         resource: &ResourceClient,
@@ -222,15 +224,4 @@ impl Backend {
             tracing::error!(%error, "cleanup after a failed start did not complete");
         }
     }
-}
-
-/// Converts a rejected creation. An invalid object means that the start request is invalid.
-pub(crate) fn create_error(error: ApiError, object: &str, session: &SessionRef) -> RuntimeError {
-    if error.is_invalid() {
-        return RuntimeError::InvalidSpec {
-            session: session.session.clone(),
-            reason: error.to_string(),
-        };
-    }
-    error.with_context(format!("cannot create {object}"))
 }

@@ -1,4 +1,4 @@
-//! Gives a session its pod, and waits until the container runs, exits or cannot run.
+//! Waits until the container of a session runs, exits or cannot run.
 //!
 //! A pod may wait for a machine, a volume or an image for any time. A call then ends with [`RuntimeError::Waiting`] and leaves the
 //! pod as it is, so that an autoscaler or a pull can go on.
@@ -21,20 +21,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 const PULL_FAILURE_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Backend {
-    /// Moves a session without a pod to a phase with one, as soon as no other pod can use its home.
-    pub(crate) async fn request_pod(
-        &self,
-        session: &SessionRef,
-        record: &SessionRecord,
-        phase: &SessionPhase,
-    ) -> Result<(), RuntimeError> {
-        self.ensure_shared_policies().await?;
-        self.wait_until_home_is_free(session, record).await?;
-        // The StatefulSet exists before this check. Each later leader therefore finds and marks it before it uses the home.
-        self.check_fence(session.token).await?;
-        self.enter_phase(session, record, phase).await
-    }
-
     /// Waits until the container runs and accepts connections on its port, and stores that. A container that does not accept any
     /// counts as started after the session's ready timeout. Stores the exit of a container that exits.
     pub(crate) async fn wait_until_running(
@@ -43,10 +29,10 @@ impl Backend {
         record: &SessionRecord,
     ) -> Result<(), RuntimeError> {
         // `record` is from the beginning of the call, so it has a pod only if an earlier call requested one.
-        let wait = if record.replicas == 0 {
-            self.options.wait.first
-        } else {
+        let wait = if record.phase.has_pod() {
             self.options.wait.later
+        } else {
+            self.options.wait.first
         };
         let deadline = Instant::now() + wait;
         let mut changes = self.change_waiter(&session.session);
@@ -62,6 +48,13 @@ impl Backend {
             ) {
                 return Ok(());
             }
+            if workload.exit().is_some() {
+                return self.record_exit(session).await;
+            }
+            if let Some(pod) = workload.current_pod().filter(|pod| pod.is_gated) {
+                self.open_gate(session, pod).await?;
+                continue;
+            }
 
             let now = Instant::now();
             match workload.container() {
@@ -71,18 +64,14 @@ impl Backend {
                         return self.mark_started(session, &workload).await;
                     }
                 }
-                Some(ContainerStatus::Exited(_)) => {
-                    return self
-                        .record_exit(&session.session, session.start_id, session.token)
-                        .await
-                        .map(drop);
-                }
                 Some(ContainerStatus::Blocked(blocker)) => failures.check(now, session, blocker)?,
-                Some(ContainerStatus::Creating) | None => failures = PullFailures::default(),
+                Some(ContainerStatus::Creating | ContainerStatus::Exited(_)) | None => {
+                    failures = PullFailures::default();
+                }
             }
 
             if now >= next_report
-                && let Some(condition) = self.explain_delay(session, &workload).await?
+                && let Some(condition) = self.explain_delay(&workload).await?
             {
                 // A failing pull stays in this call, which measures its timeout.
                 if now >= deadline && failures.since.is_none() {
@@ -108,15 +97,7 @@ impl Backend {
         session: &SessionRef,
         record: &SessionRecord,
     ) -> Result<Workload, RuntimeError> {
-        let workload = match self.workload(&session.session).await {
-            // The pod can start while the API server is unavailable.
-            Err(error) if error.is_retryable() => {
-                return Err(RuntimeError::Waiting {
-                    condition: format!("the API server of Kubernetes: {error}"),
-                });
-            }
-            read => read?,
-        };
+        let workload = self.workload(&session.session).await?;
         let is_kept = |current: &SessionRecord| {
             current.uid == record.uid && !current.is_being_deleted && current.phase != SessionPhase::Stopping
         };
@@ -128,20 +109,13 @@ impl Backend {
             })
     }
 
-    /// Returns the condition for which a session waits, with the event that explains it. Fails if Kubernetes has rejected the pod.
-    async fn explain_delay(
-        &self,
-        session: &SessionRef,
-        workload: &Workload,
-    ) -> Result<Option<String>, RuntimeError> {
+    /// Returns the condition for which a session waits, with the event that explains it.
+    async fn explain_delay(&self, workload: &Workload) -> Result<Option<String>, RuntimeError> {
         let Some(condition) = workload.pod_condition() else {
             return Ok(None);
         };
         let record = &workload.record;
         let fields = match workload.current_pod() {
-            None if workload.pods.is_empty() => {
-                format!("involvedObject.uid={},reason=FailedCreate", record.uid)
-            }
             // The scheduler only says that the claim is not bound.
             Some(pod) if pod.node.is_none() => {
                 format!(
@@ -150,18 +124,11 @@ impl Backend {
                 )
             }
             Some(pod) if pod.container == ContainerStatus::Creating => {
-                format!("involvedObject.uid={}", pod.uid.as_deref().unwrap_or_default())
+                format!("involvedObject.uid={}", pod.uid)
             }
             Some(_) | None => return Ok(Some(condition)),
         };
         match self.client.last_events(&fields).await.into_values().next() {
-            // Of the reasons to reject a pod, only a full quota ends by itself.
-            Some(reason) if workload.pods.is_empty() && !reason.contains("exceeded quota") => {
-                Err(RuntimeError::StartFailed {
-                    session: session.session.clone(),
-                    reason,
-                })
-            }
             Some(event) => Ok(Some(format!("{condition} ({event})"))),
             None => Ok(Some(condition)),
         }

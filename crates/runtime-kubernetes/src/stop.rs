@@ -20,7 +20,7 @@ use crate::record::{ExitRecord, SessionPhase, SessionRecord};
 const DELETION_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Minimum grace period of a pod. With zero, Kubernetes removes the pod object while its container may still run.
-pub(crate) const MIN_GRACE_PERIOD: Duration = Duration::from_secs(1);
+const MIN_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Exit of a halted session: SIGTERM. Kubernetes deletes the pod together with its real exit status.
 const HALTED: Exit = Exit::Signal(15);
@@ -40,15 +40,14 @@ impl Backend {
             message: String::new(),
             is_halted: true,
         });
-        let mut decide = |stateful_set: &DynamicObject| {
-            let current = SessionRecord::read(stateful_set)?;
+        let mut decide = |config_map: &DynamicObject| {
+            let current = SessionRecord::read(config_map)?;
             let is_final = current.uid != record.uid
-                || current.phase == SessionPhase::Stopping
-                || matches!(&current.phase, SessionPhase::Exited(exit) if exit.exit != Exit::Unknown);
+                || matches!(current.phase, SessionPhase::Exited(_) | SessionPhase::Stopping);
             Ok((!is_final).then(|| halted.patch()))
         };
-        let stateful_sets = self.client.stateful_sets();
-        stateful_sets
+        let config_maps = self.client.config_maps();
+        config_maps
             .change(&record.name, session.token, &mut decide)
             .await?;
         let session = SessionRef {
@@ -73,9 +72,9 @@ impl Backend {
     ) -> Result<(), RuntimeError> {
         let scope = self.scope()?;
         let name = scope.object(&session.session);
-        let stateful_sets = self.client.stateful_sets();
-        let mut decide = |stateful_set: &DynamicObject| {
-            let record = SessionRecord::read(stateful_set)?;
+        let config_maps = self.client.config_maps();
+        let mut decide = |config_map: &DynamicObject| {
+            let record = SessionRecord::read(config_map)?;
             if record.start_id > session.start_id {
                 return Err(RuntimeError::StaleStart {
                     session: session.session.clone(),
@@ -83,22 +82,22 @@ impl Backend {
                     requested: session.start_id,
                 });
             }
-            let is_stopping = record.phase == SessionPhase::Stopping && record.replicas == 0;
+            let is_stopping = record.phase == SessionPhase::Stopping;
             Ok((!is_stopping).then(|| SessionPhase::Stopping.patch()))
         };
-        if let Some(stateful_set) = stateful_sets.change(&name, session.token, &mut decide).await? {
-            let uid = stateful_set.uid();
+        if let Some(config_map) = config_maps.change(&name, session.token, &mut decide).await? {
+            let uid = config_map.uid();
             let foreground = DeleteParams::foreground();
             let mut decide =
                 |found: &DynamicObject| Ok(found.uid() == uid && found.metadata.deletion_timestamp.is_none());
-            stateful_sets
+            config_maps
                 .remove(&name, session.token, &foreground, &mut decide)
                 .await?;
         }
         Box::pin(self.wait_until_removed(session, grace)).await
     }
 
-    /// Waits until no object of a session is left. Deletes objects that have lost their StatefulSet.
+    /// Waits until no object of a session is left. Deletes objects that have lost their ConfigMap.
     pub(crate) async fn wait_until_removed(
         &self,
         session: &SessionRef,
@@ -108,11 +107,11 @@ impl Backend {
         let selector = scope.session_selector(&session.session);
         let deadline = deletion_deadline();
         let mut changes = self.change_waiter(&session.session);
-        let stateful_sets = self.client.stateful_sets();
+        let config_maps = self.client.config_maps();
         let owned = [self.client.services(), self.client.policies()];
         loop {
             // Read the owner first. If it does not exist, the objects read afterwards have no owner.
-            let owner = stateful_sets.get(&scope.object(&session.session)).await?;
+            let owner = config_maps.get(&scope.object(&session.session)).await?;
             if owner
                 .as_ref()
                 .is_some_and(|owner| owner.metadata.deletion_timestamp.is_none())
@@ -127,7 +126,7 @@ impl Backend {
             left.extend(
                 owner
                     .iter()
-                    .map(|owner| stateful_sets.display_name(&owner.name_any())),
+                    .map(|owner| config_maps.display_name(&owner.name_any())),
             );
             for resource in &owned {
                 for object in resource.list(&selector).await? {
@@ -145,9 +144,9 @@ impl Backend {
             if !pods.is_empty() {
                 left = describe(&pods);
             }
-            // Skip pods of a newer start. Its StatefulSet may have been created after the read above.
+            // Skip pods of a newer start. Its ConfigMap may have been created after the read above.
             pods.retain(|pod| pod.start_id.is_none_or(|start_id| start_id <= session.start_id));
-            self.shorten_grace(session, &pods, grace).await?;
+            self.end_pods(session, &pods, grace).await?;
             if left.is_empty() {
                 return Ok(());
             }
@@ -156,8 +155,8 @@ impl Backend {
         }
     }
 
-    /// Waits until no container runs after a session was scaled to zero. The pod objects may still exist: a pod that is
-    /// being deleted does not restart its container.
+    /// Deletes the pods of a start that has entered a phase without one, and waits until no container runs. The pod objects may
+    /// still exist then.
     pub(crate) async fn wait_until_pods_finished(
         &self,
         session: &SessionRef,
@@ -167,11 +166,12 @@ impl Backend {
         let mut changes = self.change_waiter(&session.session);
         loop {
             let mut pods = self.pods(&session.session).await?;
-            pods.retain(|pod| pod.start_id == Some(session.start_id) && !pod.is_finished);
+            pods.retain(|pod| pod.start_id == Some(session.start_id));
+            self.end_pods(session, &pods, grace).await?;
+            pods.retain(|pod| !pod.is_finished);
             if pods.is_empty() {
                 return Ok(());
             }
-            self.shorten_grace(session, &pods, grace).await?;
             self.wait_or_time_out(session, describe(&pods), deadline, &mut changes)
                 .await?;
         }
@@ -198,45 +198,46 @@ impl Backend {
         Ok(())
     }
 
-    /// Shortens the grace period of pods that are being deleted. Also deletes pods that were orphaned.
-    async fn shorten_grace(
+    /// Deletes pods, and shortens the grace period of those that are being deleted.
+    pub(crate) async fn end_pods(
         &self,
         session: &SessionRef,
         pods: &[PodStatus],
         grace: Duration,
     ) -> Result<(), RuntimeError> {
-        let grace = i64::try_from(grace.max(MIN_GRACE_PERIOD).as_secs()).unwrap_or(i64::MAX);
+        let grace = u32::try_from(grace.max(MIN_GRACE_PERIOD).as_secs()).unwrap_or(u32::MAX);
         for pod in pods {
-            let needs_request = if pod.is_being_deleted {
-                pod.deletion_grace > Some(grace)
-            } else {
-                pod.owner.is_none()
-            };
-            if !needs_request {
+            if pod.is_being_deleted && pod.deletion_grace <= Some(grace.into()) {
                 continue;
             }
-            // Pods carry no token, and this one may belong to a later leader.
+            // This pod may belong to a later leader.
             self.check_fence(session.token).await?;
-            let mut params = DeleteParams::default();
-            // A first request would also extend the pod's own grace period.
-            if pod.is_being_deleted {
-                params = params.grace_period(u32::try_from(grace).unwrap_or(u32::MAX));
-            }
-            params.preconditions = pod.uid.clone().map(|uid| Preconditions {
-                uid: Some(uid),
+            let mut params = DeleteParams::default().preconditions(Preconditions {
+                uid: Some(pod.uid.clone()),
                 resource_version: None,
             });
-            let pods = self.client.pods();
-            match pods.delete(&pod.name, &params).await {
-                Ok(()) => {}
-                // The pod no longer exists, or another pod has its name.
-                Err(error) if error.is_not_found() || error.is_conflict() => {}
-                Err(error) => {
-                    return Err(error.with_context(format!("cannot delete {}", pods.display_name(&pod.name))));
-                }
+            // In a first request, it could also extend the pod's own grace period.
+            if pod.is_being_deleted {
+                params = params.grace_period(grace);
             }
+            self.delete_pod(pod, &params).await?;
         }
         Ok(())
+    }
+
+    /// Deletes a pod, unless it no longer exists or a precondition does not hold.
+    pub(crate) async fn delete_pod(
+        &self,
+        pod: &PodStatus,
+        params: &DeleteParams,
+    ) -> Result<(), RuntimeError> {
+        let pods = self.client.pods();
+        match pods.delete(&pod.name, params).await {
+            Err(error) if !error.is_not_found() && !error.is_conflict() => {
+                Err(error.with_context(format!("cannot delete {}", pods.display_name(&pod.name))))
+            }
+            Ok(()) | Err(_) => Ok(()),
+        }
     }
 }
 

@@ -23,7 +23,7 @@ pub(crate) fn scope() -> Scope {
 
 /// Returns the pod template of a start.
 pub(crate) fn pod(options: &KubernetesOptions, spec: &StartSpec) -> Result<Value, String> {
-    Ok(SessionManifests::new(&scope(), options, spec)?.stateful_set["spec"]["template"].take())
+    Ok(SessionManifests::new(&scope(), options, spec)?.pod)
 }
 
 /// Returns a start whose template has this patch in YAML.

@@ -16,6 +16,7 @@ use serde_json::Value;
 use crate::backend::Backend;
 use crate::merge::items;
 use crate::names::HOME_VOLUME;
+use crate::record::pod_manifest;
 
 /// Prints two readings, separated by an empty line. Each line begins with the name of its file.
 const SCRIPT: &str = r#"PATH=$PATH:/bin:/usr/bin; cd /sys/fs/cgroup
@@ -59,13 +60,13 @@ impl Backend {
         runtime: &dyn Runtime,
         target: &DiskTarget,
     ) -> Result<DiskUsage, RuntimeError> {
-        let stateful_set = self
+        let config_map = self
             .client
-            .stateful_sets()
+            .config_maps()
             .get(&self.scope()?.object(&target.session))
             .await?;
-        let stateful_set = stateful_set.map(|found| found.data).unwrap_or_default();
-        let pod = &stateful_set["spec"]["template"]["spec"];
+        let manifest = config_map.as_ref().map(pod_manifest).unwrap_or_default();
+        let pod = &manifest["spec"];
         // Other volumes, such as a shared dataset, do not count against the limit of the session. The home is the first mount.
         let is_own = |name: &Value| {
             name == HOME_VOLUME

@@ -1,8 +1,8 @@
-//! Watches the agent's StatefulSets and pods. Wakes waiting actions, reports exits and replaced pods, and stores the outcome
+//! Watches the agent's ConfigMaps and pods. Wakes waiting actions, reports exits and interruptions, and stores the outcome
 //! of sessions that no action waits for.
 //!
 //! An interrupted watch is restarted with exponential backoff, and lists all objects first if it missed changes. The
-//! monitor derives exits and replaced pods from the current state, so it needs no information about the interruption. Only a
+//! monitor derives exits from the current state, so it needs no information about the interruption. Only a
 //! process that has acted under a fencing token writes, and only with that token; a standby replica just reads.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,19 +11,21 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use kube::api::DynamicObject;
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{self, Event, watcher};
-use regent_runtime::{Exit, ObservedState, RuntimeError, RuntimeEvent, SessionRef, StartId};
+use regent_runtime::{FULL_GRACE, ObservedState, RuntimeError, RuntimeEvent, SessionRef, StartId};
 use regent_types::SessionName;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{PAGE_SIZE, WATCH_SECONDS, drop_managed_fields};
-use crate::backend::Backend;
+use crate::backend::{Backend, SeenEviction};
 use crate::monitor::{Finding, SessionMonitor};
-use crate::names::label;
-use crate::record::SessionPhase;
-use crate::stop::MIN_GRACE_PERIOD;
+use crate::names::{key, label};
+use crate::pods::PodStatus;
+use crate::record::{ExitRecord, SessionPhase};
+use crate::workload::{Workload, session_of};
 
 /// Interval of reviewing all sessions. Detects stuck pods, and retries failed writes.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,42 +37,52 @@ pub(crate) async fn run(backend: Arc<Backend>, stopped: CancellationToken) {
         .labels(&format!("{},{}", scope.selector(), label::SESSION))
         .page_size(PAGE_SIZE)
         .timeout(WATCH_SECONDS);
-    let stateful_sets = backend.client.stateful_sets();
+    let config_maps = backend.client.config_maps();
     let pods = backend.client.pods();
-    let mut monitor = SessionMonitor::new(stateful_sets.resource, pods.resource);
-    let mut stateful_sets = watcher(stateful_sets.api, config.clone())
-        .modify(drop_managed_fields)
+    let mut monitor = SessionMonitor::new(config_maps.resource, pods.resource);
+    let mut config_maps = watcher(config_maps.api, config.clone())
+        .modify(|config_map| {
+            drop_managed_fields(config_map);
+            config_map.data["data"][key::POD].take();
+        })
         .default_backoff()
         .boxed();
     let mut pods = watcher(pods.api, config)
         .modify(drop_managed_fields)
         .default_backoff()
         .boxed();
-    let mut review = interval(REVIEW_INTERVAL);
-    review.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut writes = FuturesUnordered::new();
-    // Sessions with a write in progress. There is at most one per session, which bounds `writes`.
-    let mut writing = BTreeSet::new();
+    let mut tick = interval(REVIEW_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut reviews = FuturesUnordered::new();
+    // Sessions with a review in progress. There is at most one per session, which bounds `reviews`.
+    let mut in_review = BTreeSet::new();
     // Sessions that need a review, which begins when their previous one has ended.
     let mut due = BTreeMap::new();
     loop {
         let changed = tokio::select! {
             () = stopped.cancelled() => return,
-            Some(event) = stateful_sets.next() => {
+            Some(event) = config_maps.next() => {
                 let event = log_interruption(event);
-                let Some(session) = event.and_then(|event| monitor.apply_stateful_set(&event)) else { continue };
+                let Some(session) = event.and_then(|event| monitor.apply_config_map(&event)) else { continue };
                 Some(session)
             }
             Some(event) = pods.next() => {
-                let event = log_interruption(event);
-                let Some(session) = event.and_then(|event| monitor.apply_pod(&event)) else { continue };
+                let Some(event) = log_interruption(event) else { continue };
+                remember_eviction(&backend, &event);
+                let Some(session) = monitor.apply_pod(&event) else { continue };
                 Some(session)
             }
-            Some(session) = writes.next() => {
-                writing.remove(&session);
+            Some(Reviewed { session, start_id, exit }) = reviews.next() => {
+                in_review.remove(&session);
+                if let Some(event) = exit.and_then(|exit| monitor.confirm_exit(&session, start_id, &exit)) {
+                    backend.report(event);
+                }
                 continue;
             }
-            _ = review.tick() => None,
+            _ = tick.tick() => {
+                backend.evictions.lock().retain(|session, _| monitor.knows(session));
+                None
+            }
         };
         if let Some(session) = &changed {
             backend.notify_change(session);
@@ -82,53 +94,17 @@ pub(crate) async fn run(backend: Arc<Backend>, stopped: CancellationToken) {
                 Finding::Review(session, start_id) => {
                     due.insert(session, start_id);
                 }
-                Finding::Report(event) => {
-                    due.extend(exited_session(&event));
-                    backend.report(event);
-                }
+                Finding::Report(event) => backend.report(event),
             }
         }
 
-        let Some(token) = monitor.token else {
-            due.clear();
-            continue;
-        };
         for (session, start_id) in std::mem::take(&mut due) {
-            if writing.insert(session.clone()) {
-                let disruption = monitor.disruption(&session);
-                writes.push(review_session(
-                    &backend,
-                    SessionRef {
-                        session,
-                        start_id,
-                        token,
-                    },
-                    disruption,
-                ));
+            if in_review.insert(session.clone()) {
+                reviews.push(review(&backend, session, start_id));
             } else {
                 due.insert(session, start_id);
             }
         }
-    }
-}
-
-/// Returns the session whose exit an event reports, unless its StatefulSet was removed.
-fn exited_session(event: &RuntimeEvent) -> Option<(SessionName, StartId)> {
-    match event {
-        RuntimeEvent::Exited {
-            session,
-            start_id,
-            exit,
-            ..
-        } => {
-            tracing::info!(%session, start = %start_id, %exit, "session ended");
-            (*exit != Exit::Removed).then(|| (session.clone(), *start_id))
-        }
-        RuntimeEvent::Changed { .. }
-        | RuntimeEvent::Rescheduled(_)
-        | RuntimeEvent::Progress { .. }
-        | RuntimeEvent::Lagged
-        | RuntimeEvent::Restarted { .. } => None,
     }
 }
 
@@ -139,13 +115,62 @@ fn log_interruption<K>(event: Result<Event<K>, watcher::Error>) -> Option<Event<
         .ok()
 }
 
-/// Brings the record of a session up to date. Returns the session's name.
-async fn review_session(backend: &Backend, session: SessionRef, disruption: Option<String>) -> SessionName {
-    let result = record_changes(backend, &session, disruption.as_deref()).await;
-    let session = session.session;
-    match result {
+/// Remembers why Kubernetes ends a pod. The pod shows that only until its program has exited.
+fn remember_eviction(backend: &Backend, event: &Event<DynamicObject>) {
+    let (Event::Apply(object) | Event::InitApply(object) | Event::Delete(object)) = event else {
+        return;
+    };
+    let pod = PodStatus::read(object);
+    if let (Some(session), Some(reason)) = (session_of(object), pod.eviction) {
+        let pod_uid = pod.uid;
+        backend
+            .evictions
+            .lock()
+            .insert(session, SeenEviction { pod_uid, reason });
+    }
+}
+
+/// Result of a review.
+struct Reviewed {
+    session: SessionName,
+    start_id: StartId,
+    /// Exit that was not stored before the review.
+    exit: Option<ExitRecord>,
+}
+
+/// Reads a session again, reports its state, and brings its objects up to date if this process leads.
+async fn review(backend: &Backend, session: SessionName, start_id: StartId) -> Reviewed {
+    let mut reviewed = Reviewed {
+        session: session.clone(),
+        start_id,
+        exit: None,
+    };
+    let workload = match backend.workload(&session).await {
+        Ok(Some(workload)) if workload.record.start_id == start_id => workload,
+        Ok(_) => return reviewed,
+        Err(error) => {
+            tracing::warn!(%session, %error, "failed to read a session; retrying");
+            return reviewed;
+        }
+    };
+    if workload.record.phase.has_pod() {
+        reviewed.exit = workload.exit();
+    }
+    if workload.record.phase == SessionPhase::Started && reviewed.exit.is_none() {
+        let observed = workload.to_observed(&backend.client.namespace);
+        backend.report(RuntimeEvent::Rescheduled(Box::new(observed)));
+    }
+
+    let Some(token) = backend.watch_token() else {
+        return reviewed;
+    };
+    let target = SessionRef {
+        session: session.clone(),
+        start_id,
+        token,
+    };
+    match update_objects(backend, &target, &workload).await {
         Ok(()) => {}
-        // Another replica is the leader now and stores the outcome.
         Err(RuntimeError::Fence(error)) => {
             tracing::debug!(%session, %error, "another leader took over; leaving the session to it");
         }
@@ -153,32 +178,27 @@ async fn review_session(backend: &Backend, session: SessionRef, disruption: Opti
             tracing::warn!(%session, %error, "failed to store the session's state or to end its pod; retrying");
         }
     }
-    session
+    reviewed
 }
 
-async fn record_changes(
+async fn update_objects(
     backend: &Backend,
     session: &SessionRef,
-    disruption: Option<&str>,
+    workload: &Workload,
 ) -> Result<(), RuntimeError> {
     backend.check_fence(session.token).await?;
-    if backend
-        .record_exit(&session.session, session.start_id, session.token)
-        .await?
-    {
-        // Ends a container that the kubelet has already restarted.
-        return backend.wait_until_pods_finished(session, MIN_GRACE_PERIOD).await;
+    let phase = &workload.record.phase;
+    if !phase.has_pod() {
+        // Only the recorded pod: a wake creates the next one before it changes the phase.
+        let leftover = Vec::from_iter(workload.recorded_pod().cloned());
+        return backend.end_pods(session, &leftover, FULL_GRACE).await;
     }
-    let Some(workload) = backend.record_pod_change(session, disruption).await? else {
-        return Ok(());
-    };
-    if workload.record.phase == SessionPhase::Started {
-        backend.report(RuntimeEvent::Rescheduled(Box::new(
-            workload.to_observed(&backend.client.namespace),
-        )));
-    } else if workload.state() == ObservedState::Running {
+    match workload.state() {
+        ObservedState::Exited(_) => backend.record_exit(session).await,
         // Completes a start or wake that was interrupted.
-        backend.mark_started(session, &workload).await?;
+        ObservedState::Running if *phase != SessionPhase::Started => {
+            backend.mark_started(session, workload).await
+        }
+        ObservedState::Running | ObservedState::Starting | ObservedState::Hibernated => Ok(()),
     }
-    Ok(())
 }

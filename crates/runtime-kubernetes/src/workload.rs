@@ -1,4 +1,4 @@
-//! A session's StatefulSet together with its pods.
+//! A session's ConfigMap together with its pods.
 
 use std::collections::BTreeMap;
 
@@ -8,41 +8,38 @@ use regent_runtime::{Exit, Observed, ObservedState, Scheduling};
 use regent_types::SessionName;
 
 use crate::names::label;
-use crate::pods::{self, ContainerStatus, PodStatus};
-use crate::record::{SessionPhase, SessionRecord};
+use crate::pods::{ContainerStatus, PodStatus};
+use crate::record::{ExitRecord, SessionPhase, SessionRecord};
 
 #[derive(Debug, Clone)]
 pub(crate) struct Workload {
     pub(crate) record: SessionRecord,
     /// Pods of the session in all starts.
     pub(crate) pods: Vec<PodStatus>,
+    /// Reason for the eviction of the recorded pod, if this process has seen it. Kubernetes deletes it with the pod.
+    pub(crate) seen_eviction: Option<String>,
 }
 
-/// Step of the replacement of a pod.
-#[derive(Debug)]
-pub(crate) enum PodChange {
-    /// The pod that ran the session is gone, or is being stopped.
-    Lost,
-    /// The pod with this uid runs the session.
-    Running(String),
-}
-
-/// Groups StatefulSets and pods by session. Skips StatefulSets that cannot be parsed.
+/// Groups ConfigMaps and pods by session. Skips ConfigMaps that cannot be parsed.
 pub(crate) fn group<'a>(
-    stateful_sets: impl Iterator<Item = &'a DynamicObject>,
+    config_maps: impl Iterator<Item = &'a DynamicObject>,
     pods: impl Iterator<Item = &'a DynamicObject>,
 ) -> BTreeMap<SessionName, Workload> {
     let mut workloads = BTreeMap::new();
-    for stateful_set in stateful_sets {
-        match SessionRecord::parse(stateful_set) {
+    for config_map in config_maps {
+        match SessionRecord::parse(config_map) {
             Ok(record) => {
-                let pods = Vec::new();
-                workloads.insert(record.session.clone(), Workload { record, pods });
+                let workload = Workload {
+                    record,
+                    pods: Vec::new(),
+                    seen_eviction: None,
+                };
+                workloads.insert(workload.record.session.clone(), workload);
             }
             Err(reason) => tracing::error!(
-                stateful_set = stateful_set.name_any(),
+                config_map = config_map.name_any(),
                 reason,
-                "skipping StatefulSet with invalid labels or annotations"
+                "skipping ConfigMap with invalid labels or annotations"
             ),
         }
     }
@@ -62,9 +59,19 @@ pub(crate) fn session_of(object: &DynamicObject) -> Option<SessionName> {
 }
 
 impl Workload {
-    /// Returns the pod that currently runs the session.
+    /// Returns the last pod that was allowed to run, in any phase.
+    pub(crate) fn recorded_pod(&self) -> Option<&PodStatus> {
+        let uid = self.record.pod.as_ref()?;
+        self.pods.iter().find(|pod| pod.uid == *uid)
+    }
+
+    /// Returns the pod that runs the session, or has run it until an exit that is not stored yet.
     pub(crate) fn current_pod(&self) -> Option<&PodStatus> {
-        pods::current(&self.pods, self.record.start_id)
+        if self.record.phase.has_pod() {
+            self.recorded_pod()
+        } else {
+            None
+        }
     }
 
     /// Returns the status of the current pod's container, or `None` without a pod.
@@ -72,46 +79,56 @@ impl Workload {
         self.current_pod().map(|pod| pod.container.clone())
     }
 
+    /// Returns how the program has ended, whether or not that is stored.
+    pub(crate) fn exit(&self) -> Option<ExitRecord> {
+        if let SessionPhase::Exited(stored) = &self.record.phase {
+            return Some(stored.clone());
+        }
+        if !self.record.phase.has_pod() {
+            return None;
+        }
+
+        let pod = self.current_pod();
+        let eviction = pod.and_then(|pod| pod.eviction.as_ref());
+        if let Some(reason) = self.seen_eviction.as_ref().or(eviction) {
+            return Some(ExitRecord::new(Exit::Evicted, reason));
+        }
+        // The exit code in a deleted pod may be the answer to SIGTERM, or a result from before.
+        let Some(pod) = pod.filter(|pod| !pod.is_being_deleted) else {
+            return Some(ExitRecord::new(Exit::Removed, "no agent saw how its pod ended"));
+        };
+        match &pod.container {
+            ContainerStatus::Exited(exit) => Some(exit.clone()),
+            ContainerStatus::Ready
+            | ContainerStatus::NotReady
+            | ContainerStatus::Creating
+            | ContainerStatus::Blocked(_) => None,
+        }
+    }
+
+    /// Returns whether the pod should run, but is gone or is being deleted. If the record was read before the pods, or after them, a
+    /// hibernation or wake in between can be the cause.
+    pub(crate) fn lacks_pod(&self) -> bool {
+        self.record.phase.has_pod() && self.current_pod().is_none_or(|pod| pod.is_being_deleted)
+    }
+
     pub(crate) fn state(&self) -> ObservedState {
-        match &self.record.phase {
-            SessionPhase::Exited(exit) => ObservedState::Exited(exit.exit),
+        if let Some(ended) = self.exit() {
+            return ObservedState::Exited(ended.exit);
+        }
+        match self.record.phase {
             // The removal was interrupted. Its pod is being deleted, so the session cannot run again.
             SessionPhase::Stopping => ObservedState::Exited(Exit::Unknown),
             SessionPhase::Hibernated => ObservedState::Hibernated,
-            SessionPhase::Created => ObservedState::Starting,
-            SessionPhase::Starting | SessionPhase::Started | SessionPhase::Waking => match self.container() {
-                Some(ContainerStatus::Exited(exit)) => ObservedState::Exited(exit.exit),
-                _ if self.record.replicas == 0 => ObservedState::Hibernated,
-                _ if self.pod_condition().is_some() => ObservedState::Starting,
-                _ => ObservedState::Running,
-            },
-        }
-    }
-
-    /// Returns whether the program has run, and Kubernetes has to run it again.
-    pub(crate) fn is_interrupted(&self) -> bool {
-        self.record.phase == SessionPhase::Started && self.state() == ObservedState::Starting
-    }
-
-    /// Returns the uid of the object whose events explain an interruption, if its status does not.
-    pub(crate) fn stalled_object(&self) -> Option<&str> {
-        if !self.is_interrupted() {
-            return None;
-        }
-        match self.current_pod() {
-            None if self.pods.is_empty() => Some(&self.record.uid),
-            Some(pod) if pod.container == ContainerStatus::Creating => pod.uid.as_deref(),
-            Some(_) | None => None,
+            _ if self.pod_condition().is_some() => ObservedState::Starting,
+            _ => ObservedState::Running,
         }
     }
 
     /// Returns why the session has no running container, or `None` if it has one. It completes "waiting for".
     pub(crate) fn pod_condition(&self) -> Option<String> {
         let Some(pod) = self.current_pod() else {
-            return Some(match self.pods.first() {
-                Some(former) => former.end_condition(),
-                None => format!("StatefulSet {} to create its pod", self.record.name),
-            });
+            return Some("the creation of its pod".to_owned());
         };
         match &pod.container {
             _ if pod.is_unreachable => Some(pod.end_condition()),
@@ -121,31 +138,12 @@ impl Workload {
         }
     }
 
-    /// Returns the change of the session's pod that its StatefulSet does not record yet.
-    pub(crate) fn pod_change(&self) -> Option<PodChange> {
-        if self.record.phase != SessionPhase::Started
-            || self.record.replicas == 0
-            || self.record.is_being_deleted
-        {
-            return None;
-        }
-        let current = self.current_pod().and_then(|pod| pod.uid.clone());
-        match &self.record.pod {
-            Some(recorded) if Some(recorded) != current.as_ref() => Some(PodChange::Lost),
-            None if self.state() == ObservedState::Running => current.map(PodChange::Running),
-            Some(_) | None => None,
-        }
-    }
-
     pub(crate) fn scheduling(&self) -> Scheduling {
         let waits_for = match self.state() {
             ObservedState::Starting => self.pod_condition(),
             ObservedState::Running | ObservedState::Hibernated | ObservedState::Exited(_) => None,
         };
-        Scheduling {
-            waits_for,
-            replacements: self.record.replacements.clone(),
-        }
+        Scheduling { waits_for }
     }
 
     /// Describes the session to the agent.

@@ -507,6 +507,7 @@ impl ProcessRuntimeState {
                         start_id,
                         token,
                         exit,
+                        details: None,
                     };
                     // Fails without receivers, which can call `list` later.
                     let _ = state.events.send(event);

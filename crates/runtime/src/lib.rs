@@ -57,7 +57,7 @@ pub use error::RuntimeError;
 pub use observed::{Observed, ObservedState, RuntimeEvent, Scheduling, subscribe};
 pub use regent_types::StartId;
 pub use regent_types::agent::TemplateKind;
-pub use regent_types::frame::{Exclusive, Exit, HomeReport, Replacements};
+pub use regent_types::frame::{Exclusive, Exit, HomeReport};
 pub use spec::{
     ContainerSpec, ENV_GENERATION, ENV_SESSION, ENV_TOKEN, FULL_GRACE, FolderMount, HOST_NAME, HibernateMode,
     HomeSpec, OOM_SCORE_ADJ, PortSpec, READY_TIMEOUT, SessionCheck, SessionRef, StartNotes, StartSpec,

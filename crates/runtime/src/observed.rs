@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use futures::stream::BoxStream;
-use regent_types::frame::{Exit, Replacements};
+use regent_types::frame::Exit;
 use regent_types::{FencingToken, SessionName, StartId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
@@ -73,13 +73,11 @@ pub struct Observed {
     pub scheduling: Scheduling,
 }
 
-/// State of a session in a backend that places and replaces programs by itself, as Kubernetes does.
+/// State of a session in a backend that places programs on machines by itself, as Kubernetes does.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Scheduling {
     /// Reason for [`ObservedState::Starting`]. It completes "waiting for".
     pub waits_for: Option<String>,
-    /// Restarts that the backend has made during this start.
-    pub replacements: Option<Replacements>,
 }
 
 /// Event that no command has caused.
@@ -95,6 +93,8 @@ pub enum RuntimeEvent {
         token: FencingToken,
         /// Exit status.
         exit: Exit,
+        /// Cause of an end that the program has not chosen, for users.
+        details: Option<String>,
     },
     /// A running session changed, for example its URL, or became unreachable.
     Changed {

@@ -21,7 +21,7 @@ pub use crate::home::HomeReport;
 pub use command::{CommandFrame, Exclusive, RemoveHome, SessionTarget, StartSession, StopSession};
 pub use parse::{Envelope, FrameError};
 pub use report::{
-    Ack, Complete, DiskReport, Exit, FailedFrame, HomeSize, Homes, Progress, Replacements, SessionReport,
+    Ack, Complete, DiskReport, Exit, FailedFrame, HomeSize, Homes, Progress, SessionReport,
 };
 
 /// Version of the protocol that this crate implements.

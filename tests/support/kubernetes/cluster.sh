@@ -296,7 +296,7 @@ start_api() {
   daemon kube-apiserver "$programs/kube-apiserver" --etcd-servers http://127.0.0.1:2379 \
     --bind-address 0.0.0.0 --secure-port 6443 --advertise-address "$node_address" \
     --tls-cert-file "$pki/apiserver.crt" --tls-private-key-file "$pki/apiserver.key" \
-    --token-auth-file "$pki/tokens.csv" --authorization-mode Node,RBAC --feature-gates HostnameOverride=true \
+    --token-auth-file "$pki/tokens.csv" --authorization-mode Node,RBAC \
     --kubelet-preferred-address-types InternalIP --kubelet-certificate-authority "$pki/ca.crt" \
     --kubelet-client-certificate "$pki/apiserver-to-kubelet.crt" --kubelet-client-key "$pki/apiserver-to-kubelet.key" \
     --service-account-issuer https://kubernetes.default.svc --service-account-key-file "$pki/service-accounts.pub" \
@@ -329,7 +329,7 @@ start_node() {
     --container-runtime-endpoint "unix://$dir/containerd.sock" --volume-plugin-dir "$dir/plugins" \
     --cgroup-driver cgroupfs --cgroups-per-qos=false --enforce-node-allocatable= --fail-swap-on=false \
     --node-status-update-frequency 2s --oom-score-adj 0 --resolv-conf= --cluster-dns 127.0.0.1 \
-    --minimum-container-ttl-duration 5m --feature-gates HostnameOverride=true \
+    --minimum-container-ttl-duration 5m \
     --image-gc-high-threshold 100 --eviction-hard 'memory.available<50Mi,nodefs.available<1%,imagefs.available<1%'
 }
 

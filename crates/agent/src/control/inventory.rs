@@ -39,8 +39,8 @@ pub(crate) struct SessionInventory {
     live: BTreeMap<SessionName, LiveSession>,
     /// Exited sessions whose folders or containers still exist.
     pub(crate) exited: ExitedSessions,
-    /// Sessions that the agent halts, with the cause and its details. The runtime knows only how their programs reacted to the
-    /// signal.
+    /// Sessions that the agent halts or their platform evicts, with the cause and its details. The exit status shows only how
+    /// their programs reacted to the signal.
     pub(crate) halted: BTreeMap<SessionName, HaltCause>,
     /// Starts that the last list showed as live although they are not in `live`.
     pub(crate) unexpected: BTreeSet<StartId>,

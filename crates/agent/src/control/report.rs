@@ -112,7 +112,6 @@ pub(crate) fn session(observed: &Observed) -> SessionReport {
         token: Some(observed.token),
         url: observed.url.clone(),
         waits_for: observed.scheduling.waits_for.clone(),
-        replacements: observed.scheduling.replacements.clone(),
         ..in_state(observed.session.clone(), observed.start_id, observed.state)
     }
 }
@@ -139,6 +138,5 @@ fn in_state(session_id: SessionName, start_id: StartId, state: ObservedState) ->
         last_output: None,
         ready: false,
         waits_for: None,
-        replacements: None,
     }
 }

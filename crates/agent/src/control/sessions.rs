@@ -33,6 +33,18 @@ impl Controller {
         }
     }
 
+    /// Adds details to the report of an exit. Call it before [`Controller::exited`].
+    pub fn explain_exit(&mut self, session: &SessionName, start_id: StartId, exit: Exit, details: String) {
+        if self.tracks_exits() {
+            let cause = HaltCause {
+                start_id,
+                exit,
+                details,
+            };
+            self.inventory.halted.insert(session.clone(), cause);
+        }
+    }
+
     /// Reports the programs in a list that no command has started, so that the control plane stops them. A list can be out of
     /// date, so two must agree. Returns true if another list is needed.
     pub fn sessions_listed(&mut self, now: Millis, found: &[Observed]) -> bool {

@@ -118,9 +118,13 @@ impl AgentService {
                 session,
                 start_id,
                 exit,
+                details,
                 token: _,
             } => {
-                tracing::info!(%session, start = %start_id, %exit, "session exited");
+                tracing::info!(%session, start = %start_id, %exit, details, "session exited");
+                if let Some(details) = details {
+                    self.controller.explain_exit(&session, start_id, exit, details);
+                }
                 self.exited(session, start_id, exit);
             }
             RuntimeEvent::Changed { observed, reason } => {

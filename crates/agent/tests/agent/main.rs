@@ -394,6 +394,7 @@ async fn exits_are_reported_with_their_codes() {
             start_id: StartId::new(1, 1),
             token: FencingToken(5),
             exit,
+            details: None,
         };
         agent.runtime.events.send(exited).unwrap();
         let AgentFrame::Status(status) = link.outcome().await else {

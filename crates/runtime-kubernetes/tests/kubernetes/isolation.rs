@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::networking::v1::{NetworkPolicy, NetworkPolicyPeer};
 use k8s_openapi::api::node::v1::RuntimeClass;
@@ -109,10 +108,7 @@ async fn no_pod_is_created_without_the_shared_policies() {
         for error in [start, runtime.wake(&asleep.session_ref()).await].map(Result::unwrap_err) {
             assert!(format!("{error:?}").contains(reason), "{error:?}");
         }
-        assert_eq!(
-            namespace.only::<StatefulSet>().await.spec.unwrap().replicas,
-            Some(0)
-        );
+        assert_eq!(namespace.phases(), "hibernated");
     };
 
     let policies = namespace.api::<NetworkPolicy>();
@@ -266,7 +262,9 @@ async fn connections(namespace: &TestNamespace) -> Vec<String> {
             labels,
         });
     };
-    for pod in namespace.all::<Pod>().await {
+    let mut pods = namespace.all::<Pod>().await;
+    pods.sort_by_key(|pod| pod.labels()["regent.dev/session"].clone());
+    for pod in pods {
         add(
             &pod.labels()["regent.dev/session"],
             SESSIONS,

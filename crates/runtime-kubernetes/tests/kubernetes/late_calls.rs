@@ -3,9 +3,9 @@
 use std::process::Stdio;
 use std::sync::Arc;
 
-use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use parking_lot::Mutex;
+use regent_harness::eventually;
 use regent_runtime::{Exit, Runtime as _, RuntimeEvent, StartSpec};
 use regent_runtime_kubernetes::KubernetesOptions;
 use regent_types::{FencingToken, StartId};
@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::process::{Child, Command};
 use tokio::sync::Notify;
 
-use crate::namespace::{GRACE, TestNamespace, event, output, patched};
+use crate::namespace::{GRACE, TestNamespace, event, output, patched, session, shell};
 
 const NEW_TOKEN: FencingToken = FencingToken(9);
 
@@ -31,20 +31,30 @@ enum Action {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn late_call_gives_the_home_no_second_pod() {
-    check(Action::Start, ["POST", "statefulsets"], "other", 2).await;
+    check(Action::Start, ["POST", "configmaps"], "other", 2).await;
     check(Action::Start, ["POST", "secrets"], "other", 2).await;
-    check(Action::Start, ["PATCH", "statefulsets"], "other", 2).await;
-    check(Action::Wake, ["PATCH", "statefulsets"], "other", 2).await;
+    check(Action::Start, ["POST", "pods"], "other", 2).await;
+    check(Action::Start, ["PATCH", "configmaps/regent-first"], "other", 2).await;
+    check(Action::Start, ["PATCH", "pods"], "other", 2).await;
+    check(Action::Wake, ["POST", "pods"], "other", 2).await;
+    check(Action::Wake, ["PATCH", "configmaps/regent-first"], "other", 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn late_call_does_not_affect_the_current_start() {
-    check(Action::Start, ["POST", "statefulsets"], "first", 2).await;
+    check(Action::Start, ["POST", "configmaps"], "first", 2).await;
     check(Action::Start, ["POST", "networkpolicies"], "first", 2).await;
-    check(Action::Stop, ["PATCH", "statefulsets"], "first", 2).await;
-    check(Action::Stop, ["DELETE", "statefulsets"], "first", 2).await;
-    check(Action::Hibernate, ["PATCH", "statefulsets"], "first", 1).await;
+    check(Action::Stop, ["PATCH", "configmaps/regent-first"], "first", 2).await;
+    check(Action::Stop, ["DELETE", "configmaps"], "first", 2).await;
+    check(Action::Stop, ["DELETE", "pods"], "first", 2).await;
+    check(
+        Action::Hibernate,
+        ["PATCH", "configmaps/regent-first"],
+        "first",
+        1,
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -73,7 +83,11 @@ async fn late_halt_is_reported_by_the_new_leader() {
 
     let halt = async { drop(old.halt(&spec.session_ref(), GRACE).await) };
     proxy
-        .delay(["PATCH", "statefulsets"], halt, new.take_over(NEW_TOKEN))
+        .delay(
+            ["PATCH", "configmaps/regent-first"],
+            halt,
+            new.take_over(NEW_TOKEN),
+        )
         .await
         .unwrap();
     event(&mut events, |event| {
@@ -87,6 +101,47 @@ async fn late_halt_is_reported_by_the_new_leader() {
         .then_some(())
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn late_creation_does_not_run_a_job_again() {
+    let namespace = TestNamespace::new("again").await;
+    let proxy = Proxy::start(&namespace).await;
+    let old = namespace.open_with(proxy.options(&namespace)).await;
+    let new = namespace.open().await;
+    let job = shell(session("job"), "echo run >> ~/runs; exit 3");
+    let adopted = StartSpec {
+        token: NEW_TOKEN,
+        ..job.clone()
+    };
+
+    let takeover = async {
+        new.start(&adopted).await.unwrap();
+        eventually("the deletion of its pod", async || {
+            namespace.all::<Pod>().await.is_empty().then_some(())
+        })
+        .await;
+    };
+    let late = async { drop(old.start(&job).await) };
+    Box::pin(proxy.delay(["POST", "pods"], late, takeover)).await;
+    assert!(
+        namespace
+            .only::<Pod>()
+            .await
+            .spec
+            .unwrap()
+            .scheduling_gates
+            .is_some()
+    );
+
+    let next = StartSpec {
+        start_id: StartId::new(1, 2),
+        token: NEW_TOKEN,
+        ..patched("job", "{}")
+    };
+    new.start(&next).await.unwrap();
+    assert_eq!(output(&new, &next, "cat ~/runs").await, "run");
 }
 
 /// Delays one request of an action on the session `first`, until a new leader runs the session `name` at the start `revision`.
@@ -121,7 +176,7 @@ async fn check(action: Action, request: Request, name: &str, revision: u64) {
     };
     let objects = || {
         let selector = format!("regent.dev/start={}", next.start_id);
-        namespace.administer(&format!("kubectl get sts,pod,secret,netpol -l {selector} -o jsonpath='{{..metadata.uid}}{{..deletionTimestamp}}'"))
+        namespace.administer(&format!("kubectl get cm,pod,secret,netpol -l {selector} -o jsonpath='{{..metadata.uid}}{{..deletionTimestamp}}'"))
     };
     let takeover = async {
         new.take_over(NEW_TOKEN).await.unwrap();
@@ -132,12 +187,7 @@ async fn check(action: Action, request: Request, name: &str, revision: u64) {
 
     let case = format!("{action:?} with a late {request:?}");
     assert_eq!(objects(), before, "{case}");
-    let wanted_pods = namespace
-        .all::<StatefulSet>()
-        .await
-        .into_iter()
-        .map(|one| one.spec.unwrap().replicas.unwrap());
-    assert_eq!(wanted_pods.sum::<i32>(), 1, "{case}");
+    assert_eq!(namespace.all::<Pod>().await.len(), 1, "{case}");
     assert_eq!(
         namespace
             .only::<PersistentVolumeClaim>()

@@ -9,9 +9,9 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
+use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestSpec};
-use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim, Pod, Service, ServiceAccount};
+use k8s_openapi::api::core::v1::{ConfigMap, Namespace, PersistentVolumeClaim, Pod, Service, ServiceAccount};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
@@ -149,12 +149,19 @@ impl TestNamespace {
     /// Lists the objects of a session that still exist.
     pub(crate) async fn leftovers(&self, session: &SessionName) -> Vec<String> {
         let mut left = Vec::new();
-        left.extend(labelled::<StatefulSet>(self, session).await);
+        left.extend(labelled::<ConfigMap>(self, session).await);
         left.extend(labelled::<Pod>(self, session).await);
         left.extend(labelled::<Service>(self, session).await);
         left.extend(labelled::<PersistentVolumeClaim>(self, session).await);
         left.extend(labelled::<NetworkPolicy>(self, session).await);
         left
+    }
+
+    /// Returns the phases of all sessions, sorted by their names.
+    pub(crate) fn phases(&self) -> String {
+        self.administer(
+            r"kubectl get configmaps -l regent.dev/session -o 'jsonpath={..annotations.regent\.dev/phase}'",
+        )
     }
 
     /// Returns the only object of a kind.

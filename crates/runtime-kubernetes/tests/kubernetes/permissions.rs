@@ -17,8 +17,8 @@ async fn role_grants_only_what_the_agent_needs() {
     let agent = namespace.agent().await;
     let here = namespace.name.as_str();
     for (verb, group, resource) in [
-        ("create", "apps", "statefulsets"),
-        ("patch", "apps", "statefulsets"),
+        ("create", "", "pods"),
+        ("patch", "", "pods"),
         ("patch", "", "persistentvolumeclaims"),
         ("delete", "", "persistentvolumeclaims"),
         ("create", "networking.k8s.io", "networkpolicies"),
@@ -39,17 +39,15 @@ async fn role_grants_only_what_the_agent_needs() {
         (here, "get", "", "secrets"),
         (here, "list", "", "secrets"),
         (here, "update", "", "persistentvolumeclaims"),
-        (here, "create", "", "pods"),
+        (here, "create", "apps", "statefulsets"),
         (here, "create", "", "pods/attach"),
-        (here, "list", "", "configmaps"),
-        (here, "delete", "", "configmaps"),
-        (here, "deletecollection", "apps", "statefulsets"),
+        (here, "deletecollection", "", "pods"),
         (here, "create", "", "serviceaccounts/token"),
         (here, "create", "rbac.authorization.k8s.io", "rolebindings"),
         (here, "delete", "", "namespaces"),
         ("", "list", "", "nodes"),
         ("", "list", "", "persistentvolumes"),
-        ("default", "list", "apps", "statefulsets"),
+        ("default", "list", "", "configmaps"),
         ("kube-system", "get", "", "configmaps"),
         ("kube-system", "list", "", "pods"),
     ] {

@@ -1,6 +1,5 @@
 //! Patches of pods, in a namespace with the pod security standard `restricted`.
 
-use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Pod, Secret};
 use regent_harness::eventually;
 use regent_runtime::Runtime as _;
@@ -110,6 +109,7 @@ async fn wrong_patch_fails_with_the_reason_of_kubernetes() {
     for (patch, reason) in [
         ("spec: {nodeSelectr: {a: b}}", "unknown field"),
         ("spec: {HostNetwork: true}", "unknown field"),
+        ("spec: {nodeName: node1}", "use a `nodeSelector`"),
         ("spec: {hostPID: true}", "violates PodSecurity"),
         (
             "spec: {initContainers: [{name: i, image: 'regent-test:1', command: ['false']}]}",
@@ -139,25 +139,24 @@ async fn patch_has_the_same_result_as_with_kubectl() {
             ..namespace.options()
         })
         .await;
-    let pod_of = |stateful_set: Value| {
-        let mut pod = stateful_set["spec"]["template"]["spec"].clone();
+    let manifest_of = async |patch| {
+        let spec = patched("same", patch);
+        runtime.start(&spec).await.unwrap();
+        let text =
+            namespace.administer("kubectl get configmaps -l regent.dev/session -o jsonpath={..data.pod}");
+        runtime.stop(&spec.session_ref(), GRACE).await.unwrap();
+        let mut pod: Value = serde_json::from_str(&text).unwrap();
         // The name of the Secret is random.
-        pod["containers"][0]["envFrom"].take();
-        // The type `StatefulSet` does not have this field yet.
-        pod["hostnameOverride"].take();
+        pod["spec"]["containers"][0]["envFrom"] = json!([]);
         pod
     };
+    let patched_by_kubectl = |pod: Value, patch: Value| {
+        let script = format!("echo '{pod}' | kubectl patch --local -f - -o json -p '{patch}'");
+        serde_json::from_str::<Value>(&namespace.administer(&script)).unwrap()["spec"].take()
+    };
 
-    let plain = patched("same", "{}");
-    runtime.start(&plain).await.unwrap();
-    let patch = json!({ "spec": { "template": yaml(TEMPLATE) } });
-    let expected = namespace.administer(&format!(
-        "kubectl patch $(kubectl get sts -o name) --dry-run=server -o json -p '{patch}'"
-    ));
-    runtime.stop(&plain.session_ref(), GRACE).await.unwrap();
-    runtime.start(&patched("same", TEMPLATE)).await.unwrap();
     assert_eq!(
-        pod_of(json!(namespace.only::<StatefulSet>().await)),
-        pod_of(serde_json::from_str(&expected).unwrap())
+        patched_by_kubectl(manifest_of(TEMPLATE).await, json!({})),
+        patched_by_kubectl(manifest_of("{}").await, yaml(TEMPLATE).into())
     );
 }

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::ResourceExt as _;
-use kube::api::{DeleteParams, ListParams};
+use kube::api::ListParams;
 use regent_harness::docker::OUT_OF_MEMORY_ATTEMPTS;
 use regent_harness::eventually;
 use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeError, RuntimeEvent, StartSpec};
@@ -41,7 +40,7 @@ async fn exit_cause_is_reported_and_stored() {
     kill_container(&namespace, &killed.session).await;
     assert_eq!(exit_of(&mut events, &killed).await, Exit::Signal(9));
 
-    // The exits are stored in the StatefulSets, so they are still known after the pods are deleted. `list` sorts by name.
+    // The exits are stored in the ConfigMaps, so they are still known after the pods are deleted. `list` sorts by name.
     eventually("the pod to be deleted", async || {
         let of_session = ListParams::default().labels("regent.dev/session=out-of-memory");
         let pods = namespace.api::<Pod>().list(&of_session).await.unwrap();
@@ -124,49 +123,37 @@ async fn failed_pull_names_the_image() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
-async fn deleted_pod_and_deleted_stateful_set_are_reported() {
+async fn only_a_deletion_that_an_agent_has_seen_is_an_eviction() {
     let namespace = TestNamespace::new("others").await;
     let runtime = namespace.open().await;
     let mut events = runtime.watch();
 
-    // Kubernetes replaces a deleted pod, so this is not an exit.
-    let spec = shell(session("drained"), SLEEP);
-    let before = runtime.start(&spec).await.unwrap();
-    let pod = before.metadata["pod"].clone();
-    namespace
-        .api::<Pod>()
-        .delete(&pod, &DeleteParams::default().grace_period(1))
-        .await
-        .unwrap();
-    let replacements = event(&mut events, |event| match event {
-        RuntimeEvent::Rescheduled(observed) if observed.state == ObservedState::Running => {
-            observed.scheduling.replacements.clone()
-        }
-        RuntimeEvent::Exited { .. } => panic!("{event:?}"),
-        _ => None,
-    })
-    .await;
+    // The program answers SIGTERM with the exit code 0.
+    let mut spec = shell(session("drained"), SLEEP);
+    runtime.start(&spec).await.unwrap();
+    namespace.administer("kubectl delete pods --all");
+    assert_eq!(exit_of(&mut events, &spec).await, Exit::Evicted);
+
+    spec.start_id = StartId::new(1, 2);
+    runtime.start(&spec).await.unwrap();
+    drop(runtime);
+    namespace.administer("kubectl delete pods --all");
+    let runtime = namespace.open().await;
+    let mut events = runtime.watch();
     assert_eq!(
-        (replacements.count, &*replacements.reason),
-        (1, "its pod was deleted")
+        runtime.list().await.unwrap()[0].state,
+        ObservedState::Exited(Exit::Removed)
     );
 
-    // Deleting the StatefulSet ends the session.
-    let stateful_set = namespace.only::<StatefulSet>().await.name_any();
-    namespace
-        .api::<StatefulSet>()
-        .delete(&stateful_set, &DeleteParams::background())
-        .await
-        .unwrap();
-    assert_eq!(
-        exit_of(&mut events, &spec).await,
-        Exit::Removed,
-        "an earlier exit was reported"
-    );
+    // Deleting the ConfigMap ends the session.
+    spec.start_id = StartId::new(1, 3);
+    runtime.start(&spec).await.unwrap();
+    namespace.administer("kubectl delete configmaps -l regent.dev/session");
+    assert_eq!(exit_of(&mut events, &spec).await, Exit::Removed);
     assert!(runtime.list().await.unwrap().is_empty());
     // The next start removes what is left of the old start.
     let again = StartSpec {
-        start_id: StartId::new(1, 2),
+        start_id: StartId::new(1, 4),
         ..spec
     };
     runtime.start(&again).await.unwrap();

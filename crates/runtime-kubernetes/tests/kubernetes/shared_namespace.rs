@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::ResourceExt as _;
 use kube::api::DeleteParams;
 use regent_runtime::fence::FenceError;
@@ -29,7 +28,12 @@ async fn takeover_changes_no_session_and_fences_the_old_leader() {
     let after = namespace.open().await;
     assert_eq!(before.runtime_id(), after.runtime_id());
     after.take_over(FencingToken(9)).await.unwrap();
-    assert_eq!(tokens_of(&namespace.all::<StatefulSet>().await), ["7"; 2]);
+    let (records, fence): (Vec<_>, Vec<_>) = namespace
+        .all::<ConfigMap>()
+        .await
+        .into_iter()
+        .partition(|one| one.labels().contains_key("regent.dev/session"));
+    assert_eq!(tokens_of(&records), ["7"; 2]);
     let error = before.stop(&spec.session_ref(), GRACE).await.unwrap_err();
     assert!(
         matches!(
@@ -53,10 +57,9 @@ async fn takeover_changes_no_session_and_fences_the_old_leader() {
     after.hibernate(&adopted).await.unwrap();
 
     // A deleted fence is restored from the tokens of existing sessions.
-    let fence = namespace.only::<ConfigMap>().await.name_any();
     namespace
         .api::<ConfigMap>()
-        .delete(&fence, &DeleteParams::default())
+        .delete(&fence[0].name_any(), &DeleteParams::default())
         .await
         .unwrap();
     let late = before.start(&shell(session("late"), SLEEP)).await.unwrap_err();
@@ -96,7 +99,7 @@ async fn clusters_sharing_a_namespace_are_isolated() {
     ours.start(&newer).await.unwrap();
     // Tokens are compared per cluster, so the lower one is valid here.
     theirs.start(&spec).await.unwrap();
-    assert_eq!(namespace.all::<StatefulSet>().await.len(), 2);
+    assert_eq!(namespace.all::<Pod>().await.len(), 2);
     ours.stop(&newer.session_ref(), GRACE).await.unwrap();
     assert_eq!(theirs.list().await.unwrap().len(), 1);
     theirs.stop(&spec.session_ref(), GRACE).await.unwrap();

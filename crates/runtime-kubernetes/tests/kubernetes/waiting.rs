@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt as _;
-use regent_harness::eventually;
+use regent_harness::{eventually, until};
 use regent_runtime::{ObservedState, Runtime as _, RuntimeEvent, StartSpec};
 use serde_json::json;
 
@@ -94,16 +94,51 @@ async fn reasons_that_only_events_have_are_shown() {
     );
     let spec = patched("quota", "{}");
     waits_for("exceeded quota", async || runtime.start(&spec).await).await;
+}
 
-    namespace.administer("kubectl patch quota few -p 'spec: {hard: {pods: 0}}'; kubectl delete pod -l regent.dev/session=class");
-    eventually("the reason why the pod is not replaced", async || {
-        runtime.list().await.unwrap()[0]
-            .scheduling
-            .waits_for
-            .as_ref()?
-            .find("exceeded quota")
-    })
-    .await;
+/// Regression: such a start failed after three retries.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn start_waits_for_an_unreachable_webhook() {
+    let namespace = TestNamespace::new("webhook").await;
+    let runtime = namespace.open().await;
+    let name = &namespace.name;
+    let spec = patched("waits", "{}");
+    for resource in [
+        "persistentvolumeclaims",
+        "configmaps",
+        "secrets",
+        "networkpolicies",
+        "pods",
+    ] {
+        namespace.administer(&format!(
+            "kubectl apply -f - <<END
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingWebhookConfiguration
+metadata: {{name: {name}}}
+webhooks:
+- name: {resource}.example.org
+  clientConfig: {{url: 'https://127.0.0.1:1/'}}
+  namespaceSelector: {{matchLabels: {{kubernetes.io/metadata.name: {name}}}}}
+  rules: [{{apiGroups: ['*'], apiVersions: ['*'], operations: [CREATE, UPDATE], resources: [{resource}]}}]
+  admissionReviewVersions: [v1]
+  sideEffects: None
+END"
+        ));
+        // The API server learns of the first webhook with a delay. Later, the previous one still holds the start back.
+        let probe = "echo '{\"apiVersion\": \"v1\", \"kind\": \"PersistentVolumeClaim\", \"metadata\": {\"name\": \"probe\"}, \"spec\": \
+            {\"accessModes\": [\"ReadWriteOnce\"], \"resources\": {\"requests\": {\"storage\": \"1Mi\"}}}}' | kubectl create --dry-run=server -f - 2>&1 || true";
+        if resource == "persistentvolumeclaims" {
+            until("the webhook", || namespace.administer(probe).find("webhook")).await;
+        }
+        waits_for(&format!("{resource}.example.org"), async || {
+            runtime.start(&spec).await
+        })
+        .await;
+    }
+    namespace.administer(&format!("kubectl delete validatingwebhookconfiguration {name}"));
+    let started = eventually("the start", async || runtime.start(&spec).await.ok()).await;
+    assert_eq!(started.state, ObservedState::Running);
 }
 
 /// The machine has no kubelet. The test reports the pod as running, and Kubernetes then notices the silence.
@@ -124,7 +159,11 @@ spec: {{unschedulable: true}}
 status: {{conditions: [{{type: Ready, status: 'True'}}]}}
 END"
     ));
-    let first = patched("first", &format!("spec: {{nodeName: {machine}}}"));
+    let first = patched("first", &format!("spec: {{nodeSelector: {{{machine}: here}}}}"));
+    waits_for("unschedulable", async || impatient.start(&first).await).await;
+    let pod = namespace.only::<Pod>().await.name_any();
+    let binding = json!({ "apiVersion": "v1", "kind": "Binding", "metadata": { "name": pod }, "target": { "name": machine } });
+    namespace.administer(&format!("echo '{binding}' | kubectl create -f -"));
     waits_for("its pod to start", async || impatient.start(&first).await).await;
     namespace.administer(
         r#"kubectl patch $(kubectl get pod -o name) --subresource status -p 'status: {phase: Running,

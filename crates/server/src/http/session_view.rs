@@ -278,7 +278,7 @@ fn exit(exit: record::Exit) -> api::SessionExit {
         record::Exit::Unhealthy => shown.unhealthy = true,
         record::Exit::OutOfDisk => shown.out_of_disk = true,
         record::Exit::Fenced => shown.fenced = true,
-        record::Exit::Removed | record::Exit::Unknown => {}
+        record::Exit::Removed | record::Exit::Evicted | record::Exit::Unknown => {}
     }
     shown
 }

@@ -111,9 +111,6 @@ pub(super) fn start_generation(
     if matches!(cause, StartCause::Missing) {
         restart::forget_failures(&mut session);
     }
-    if let Some(history) = &mut session.history {
-        Arc::make_mut(history).replacements = 0;
-    }
     if session.options.is_exclusive() {
         exclusive::bind(txn, &mut session, &agent);
     }
@@ -186,7 +183,9 @@ pub(super) fn exited(
     if restart::has_run_long(&session.state, txn.now()) {
         history.reset_backoff();
     }
-    let decision = if session.options.is_exclusive() && matches!(exit, Some(Exit::Fenced | Exit::Unknown)) {
+    let was_fenced = session.options.is_exclusive() && matches!(exit, Some(Exit::Fenced | Exit::Unknown));
+    let decision = if was_fenced || exit == Some(Exit::Evicted) {
+        // The program has not ended by itself, so its restart policy does not apply.
         restart::Decision::After(restart_backoff(history.restarts_in_a_row))
     } else if exit == Some(Exit::OutOfDisk) {
         // The files that took the disk space are still there, so a restart would fail again.

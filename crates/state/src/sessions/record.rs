@@ -239,8 +239,6 @@ pub struct History {
     pub host: Option<HostGrant>,
     /// Restarts in a row up to the last exit with 0. They lengthen the backoff, but do not count against `maxRestarts`.
     pub restarts_at_last_success: u32,
-    /// Restarts that the platform has made by itself during the current start. They are part of `restarts`.
-    pub replacements: u32,
 }
 
 /// Grant of `host/{id}` under which an exclusive session was started.
@@ -273,6 +271,8 @@ pub enum Exit {
     Fenced,
     /// Stopped because it exceeded its disk limit, or filled the disk of its agent.
     OutOfDisk,
+    /// Ended by its platform, as in a drain of Kubernetes.
+    Evicted,
 }
 
 /// A rule of sessions that becomes due with time. `crate::timers` returns the operation for each.

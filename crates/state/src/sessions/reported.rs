@@ -31,10 +31,6 @@ pub struct ReportedSession {
     pub is_ready: bool,
     /// Condition that keeps the program from being ready.
     pub waits_for: Option<String>,
-    /// Restarts that the platform has made by itself during this start.
-    pub replacements: u32,
-    /// Cause of the last of them.
-    pub replacement_reason: String,
 }
 
 /// Start that a report is about.
@@ -92,8 +88,6 @@ impl SessionSummary {
             home: _,
             is_ready: _,
             waits_for: _,
-            replacements,
-            replacement_reason: _,
         } = report;
         let state = match state {
             ReportedState::Running => StateKind::Running,
@@ -104,7 +98,6 @@ impl SessionSummary {
             && reason.is_empty()
             && metadata.is_empty()
             && exit.is_none()
-            && *replacements == 0
             && start.is(self.started, self.generation)
             && url.as_deref() == self.url.as_deref()
     }
@@ -134,8 +127,6 @@ mod tests {
             home: None,
             is_ready: false,
             waits_for: None,
-            replacements: 0,
-            replacement_reason: String::new(),
         };
         assert!(summary.matches(&same));
         let changes: [fn(&mut ReportedSession); 7] = [

@@ -5,8 +5,6 @@
 //! that the agent should not have is stopped. A program that has become ready stays so until it starts again, or until its
 //! platform interrupts it.
 
-use std::sync::Arc;
-
 use regent_types::{AgentId, Epoch};
 use serde::{Deserialize, Serialize};
 
@@ -55,33 +53,6 @@ pub(crate) fn apply_report(txn: &mut Txn<'_>, session: &Session, report: &Report
     if !report.start.is_last_of(session) {
         return false;
     }
-    let counted = count_replacements(txn, session, report);
-    let is_changed = apply_state(txn, counted.as_deref().unwrap_or(session), report);
-    is_changed || counted.is_some()
-}
-
-/// Adds the new restarts by the platform to those of a session. Returns the session if there are any.
-fn count_replacements(
-    txn: &mut Txn<'_>,
-    session: &Session,
-    report: &ReportedSession,
-) -> Option<Arc<Session>> {
-    let total = report.replacements;
-    let mut history = session.history();
-    let new = total.saturating_sub(history.replacements);
-    if new == 0 || !session.state.has_program() {
-        return None;
-    }
-    history.restarts = history.restarts.saturating_add(new);
-    history.replacements = total;
-    let cause = &report.replacement_reason;
-    Some(lifecycle::update(txn, session, |session| {
-        session.history = Some(Arc::new(history));
-        session.reason = cut(format!("restarted: {cause}")).into();
-    }))
-}
-
-fn apply_state(txn: &mut Txn<'_>, session: &Session, report: &ReportedSession) -> bool {
     let with_details = || session.with_details(report.url.as_deref(), Some(&report.metadata));
     match (report.state, &session.state) {
         // Ended, or decided by a stop command, or about to start.

@@ -172,8 +172,6 @@ fn connect(state: &mut State, sessions: impl Iterator<Item = String>) {
         home: None,
         is_ready: false,
         waits_for: None,
-        replacements: 0,
-        replacement_reason: String::new(),
     });
     let connected = AgentConnected {
         agent: dev,

@@ -120,18 +120,6 @@ pub struct SessionReport {
     /// was running becomes `starting` again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waits_for: Option<String>,
-    /// Restarts by the platform; absent if there were none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub replacements: Option<Replacements>,
-}
-
-/// Restarts that the platform has made by itself, as Kubernetes does when it replaces an evicted pod.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Replacements {
-    /// Number within one start. It is a total, so that a repeated report counts nothing twice.
-    pub count: u32,
-    /// Cause of the last one, for users.
-    pub reason: String,
 }
 
 /// Payload of `homes`.
@@ -186,6 +174,8 @@ pub enum Exit {
     OutOfDisk,
     /// Ended by or with the watchdog of an exclusive session, which is not a failure of the program.
     Fenced,
+    /// Ended by its platform, as in a drain of Kubernetes. That is not a failure of the program either.
+    Evicted,
     /// The exit was not observed, for example because the machine went down.
     Unknown,
 }
@@ -204,6 +194,7 @@ impl fmt::Display for Exit {
             Self::Unhealthy => f.write_str("failed its health check"),
             Self::OutOfDisk => f.write_str("used too much disk space"),
             Self::Fenced => f.write_str("was stopped by its watchdog"),
+            Self::Evicted => f.write_str("was evicted"),
             Self::Unknown => f.write_str("exited with unknown status"),
         }
     }

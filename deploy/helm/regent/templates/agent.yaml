@@ -38,11 +38,11 @@ metadata:
   name: {{ $agent }}
   namespace: {{ quote $sessions }}
 rules:
-  # Each session is a StatefulSet. `watch` detects a deletion by another client.
-  - apiGroups: [apps]
-    resources: [statefulsets]
+  # The record of each session, and the fence with the highest fencing token. `watch` detects a deletion by another client.
+  - apiGroups: [""]
+    resources: [configmaps]
     verbs: [get, list, watch, create, patch, delete]
-  # Variables of sessions. Kubernetes deletes them with their StatefulSets.
+  # Variables of sessions. Kubernetes deletes them with their ConfigMaps.
   - apiGroups: [""]
     resources: [secrets]
     verbs: [create]
@@ -62,10 +62,10 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [get, list, create, patch, delete]
-  # Status of the sessions' pods. `delete` shortens the grace period of a pod that is being deleted.
+  # Pods of sessions. `patch` removes the scheduling gate with which each is created.
   - apiGroups: [""]
     resources: [pods]
-    verbs: [list, watch, delete]
+    verbs: [get, list, watch, create, patch, delete]
   # Connections to ports of sessions. Kubernetes 1.35 and later also require `create`.
   - apiGroups: [""]
     resources: [pods/portforward]
@@ -77,11 +77,6 @@ rules:
   - apiGroups: [""]
     resources: [pods/exec]
     verbs: [get, create]
-  # The fence, which stores the highest fencing token. `resourceNames` cannot restrict it: RBAC ignores them for
-  # `create`, and the name contains the agent's id.
-  - apiGroups: [""]
-    resources: [configmaps]
-    verbs: [get, create, patch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

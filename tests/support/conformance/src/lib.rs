@@ -106,6 +106,7 @@ pub async fn check(target: &dyn Target) -> Result<(), Violation> {
     programs::programs(target).await?;
     usage::usage(target).await?;
     exits(target).await?;
+    restarts::failure_without_an_agent(target).await?;
     restarts::homes(target).await?;
     restarts::halts(target).await?;
     restarts::grace(target).await?;

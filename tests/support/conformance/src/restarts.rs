@@ -1,14 +1,55 @@
-//! Rules for the files of a session that is halted or started again.
+//! Rules for a session that fails, is halted or is started again, and for its files.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use regent_types::{HomeId, Revision, UserId};
 
-use super::{GRACE, Rule, Target, Violation, exited, latest, name, newest, next, programs};
+use super::{
+    EVENT_TIMEOUT, GRACE, PORT_INTERVAL, Rule, Target, Violation, exited, latest, name, newest, next,
+    programs,
+};
 use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{
     Exit, FULL_GRACE, HibernateMode, ObservedState, Runtime, RuntimeError, StartId, StartSpec,
 };
+
+/// Time for which no agent runs. The job fails in the first half. A kubelet would restart a container within the second.
+const AGENT_OUTAGE: Duration = Duration::from_secs(5);
+
+/// Regression: Kubernetes ran such a job again, and the session ended with the success of that run.
+pub(super) async fn failure_without_an_agent(target: &dyn Target) -> Result<(), Violation> {
+    let rule = Rule("a job that fails while its agent is down has run once, and has failed");
+    let runtime = target.open();
+    let reader = newest(target.sleeper(name("unwatched")));
+    let mut job = reader.clone();
+    "cd; [ -e starts ] && is_again=1; echo job >>starts; [ -z $is_again ] || exit 0; \
+     until [ -e fail ]; do sleep 0.05; done; sleep 1; exit 3"
+        .clone_into(&mut job.args[1]);
+    rule.ok(runtime.start(&job).await)?;
+    let program = programs::start(rule, &*runtime, &job, &["sh", "-c", "cd; : >fail"], false).await?;
+    programs::end(rule, program).await?;
+    drop(runtime);
+    // The rule is about something that must not happen, so no condition can end this wait.
+    tokio::time::sleep(AGENT_OUTAGE).await;
+
+    let runtime = target.open();
+    let deadline = Instant::now() + EVENT_TIMEOUT;
+    let mut state = ObservedState::Running;
+    while state == ObservedState::Running && Instant::now() < deadline {
+        // The control plane repeats a start whose result it has not received.
+        state = rule.ok(runtime.start(&job).await)?.state;
+        tokio::time::sleep(PORT_INTERVAL).await;
+    }
+    rule.equal("state", state, ObservedState::Exited(Exit::Code(3)))?;
+
+    let reader = StartSpec {
+        start_id: next(job.start_id),
+        ..reader
+    };
+    let lines = count_start(rule, &*runtime, &reader).await?;
+    rule.equal("lines of the job and the next start", lines, 2)?;
+    rule.ok(runtime.stop(&reader.session_ref(), GRACE).await)
+}
 
 pub(super) async fn homes(target: &dyn Target) -> Result<(), Violation> {
     let rule = Rule("a start gets the home with its id, and only `remove_home` deletes that");

@@ -110,8 +110,6 @@ impl Connection {
             home: None,
             is_ready: false,
             waits_for: None,
-            replacements: 0,
-            replacement_reason: String::new(),
         };
         self.report(
             subject,
@@ -201,8 +199,7 @@ impl Connection {
         let is_ready = state
             .session(&status.session_id)
             .is_some_and(|session| session.state.kind() == SessionState::Running);
-        let is_uninterrupted = status.state == SessionState::Running && status.replacements.is_none();
-        if is_ready && is_uninterrupted && (status.ready || status.waits_for.is_some()) {
+        if is_ready && status.state == SessionState::Running && (status.ready || status.waits_for.is_some()) {
             return;
         }
         let subject = ReportSubject::Session(status.session_id.clone());
@@ -424,6 +421,7 @@ pub(crate) fn reported(report: SessionReport) -> ReportedSession {
         Exit::Unhealthy => record::Exit::Unhealthy,
         Exit::OutOfDisk => record::Exit::OutOfDisk,
         Exit::Fenced => record::Exit::Fenced,
+        Exit::Evicted => record::Exit::Evicted,
         Exit::Unknown => record::Exit::Unknown,
     });
     let metadata = Some(&report.metadata).filter(|metadata| !metadata.is_null());
@@ -443,14 +441,6 @@ pub(crate) fn reported(report: SessionReport) -> ReportedSession {
         last_output: report.last_output.map(Into::into),
         is_ready: report.ready,
         waits_for: report.waits_for.map(limits::cut),
-        replacements: report
-            .replacements
-            .as_ref()
-            .map_or(0, |replacements| replacements.count),
-        replacement_reason: report
-            .replacements
-            .map(|replacements| limits::cut(replacements.reason))
-            .unwrap_or_default(),
     }
 }
 

@@ -1193,12 +1193,11 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     metadata: step.text("metadata", ""),
                     exit: step.raw("exit").map(|exit| match exit {
                         "disk" => regent_state::record::Exit::OutOfDisk,
+                        "evicted" => regent_state::record::Exit::Evicted,
                         "fenced" => regent_state::record::Exit::Fenced,
                         code => regent_state::record::Exit::Code(code.parse().unwrap()),
                     }),
                     last_output: None,
-                    replacements: step.raw("replacements").map_or(0, |count| count.parse().unwrap()),
-                    replacement_reason: step.raw("replacements").map_or("", |_| "evicted").to_owned(),
                     home: None,
                     is_ready: step.flag("ready"),
                     waits_for: outcome(step).waits_for,
@@ -1611,8 +1610,6 @@ fn reported_session(text: &str) -> ReportedSession {
         home: None,
         is_ready: false,
         waits_for: None,
-        replacements: 0,
-        replacement_reason: String::new(),
     }
 }
 
