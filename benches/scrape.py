@@ -27,7 +27,8 @@ IDLE_SECONDS = 30
 def add_agent(cluster, number):
     """Connects an agent for as long as its sessions are being placed."""
     name = f"agent-{number}"
-    cluster.api("POST", "agents/register", {"agentId": name, "labels": {"group": name}})
+    agent = {"agentId": name, "labels": {"group": name}, "capabilities": {"runs": ["command"]}}
+    cluster.api("POST", "agents/register", agent)
     node = urlsplit(cluster.file["nodes"][0]["http"])
     with socket.create_connection((node.hostname, node.port)) as connection:
         head = [

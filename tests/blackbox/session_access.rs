@@ -132,7 +132,8 @@ async fn foreign_listener(dev: &Dev, session: &SessionName) {
 /// Only the agent of a session can open its streams, and only those that were requested.
 async fn other_agents(dev: &Dev) {
     let admin = dev.api(0);
-    let register = json!({ "agentId": "owner", "labels": { "of": "owner" } });
+    let register =
+        json!({ "agentId": "owner", "labels": { "of": "owner" }, "capabilities": { "runs": ["command"] } });
     let owner = admin.with_token(&admin.agent(register).await);
     let other = admin.with_token(&admin.agent(json!({ "agentId": "other" })).await);
     let mut socket = owner

@@ -8,7 +8,9 @@ use std::str::FromStr;
 use regent_state::operation::{
     AgentConnected, CommandReport, CreateSession, CreateToken, InitCluster, OutcomeDetails, RegisterAgent,
 };
-use regent_state::record::{Capabilities, Capacity, Choices, Labels, Subject, Tags, WaiterLocation};
+use regent_state::record::{
+    Capabilities, Capacity, Choices, Labels, Subject, Tags, TemplateKind, WaiterLocation,
+};
 use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Request, State};
 use regent_types::{AgentId, CommandId, Epoch, NodeId, TokenId, UserName};
 
@@ -62,8 +64,12 @@ impl Builder {
             labels: Labels::new(),
             allowed_users: None,
             allowed_groups: None,
+            senders: None,
             metadata: String::new(),
-            capabilities,
+            capabilities: Capabilities {
+                runs: vec![TemplateKind::Command],
+                ..capabilities
+            },
         }));
         self.apply_as_admin(Operation::CreateToken(CreateToken {
             id: token.clone(),

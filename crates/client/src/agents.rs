@@ -5,7 +5,6 @@ use regent_types::AgentId;
 use regent_types::Code;
 use regent_types::agent::{Agent, AgentList, DrainAgent, RegisterAgent};
 use regent_types::auth::ApiToken;
-use regent_types::command::{Command, CreateCommand};
 
 use crate::page::{Page, fetch_all};
 use crate::request::{ApiRequest, RetryPolicy};
@@ -127,16 +126,6 @@ impl Client {
     /// [`Code::Forbidden`] for callers other than operators; [`Code::AgentNotFound`].
     pub async fn drain_agent(&self, id: &AgentId, drain: &DrainAgent) -> Result<Agent, Error> {
         self.fetch(ApiRequest::post(["agents", id.as_str(), "drain"]).body(drain))
-            .await
-    }
-
-    /// Sends a command to an agent. Returns before the agent executes it.
-    ///
-    /// # Errors
-    /// [`Code::Forbidden`] for callers other than operators; [`Code::AgentNotFound`]; [`Code::WrongState`] if the session
-    /// is on another agent; [`Code::Busy`] if the queue is full.
-    pub async fn create_command(&self, id: &AgentId, command: &CreateCommand) -> Result<Command, Error> {
-        self.fetch(ApiRequest::post(["agents", id.as_str(), "commands"]).body(command))
             .await
     }
 }

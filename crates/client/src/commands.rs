@@ -2,11 +2,12 @@
 
 #[cfg(doc)]
 use regent_types::Code;
-use regent_types::command::{Command, CommandList, CommandStatus};
+use regent_types::command::{Command, CommandList, CommandStatus, CreateCommand};
 use regent_types::{AgentId, CommandId, SessionName};
 
 use crate::page::{Page, fetch_all};
 use crate::request::ApiRequest;
+use crate::sessions::{MAX_POLL_INTERVAL, MIN_POLL_INTERVAL};
 use crate::{Client, Error};
 
 /// Filter for lists of commands. The default matches all commands.
@@ -34,6 +35,46 @@ impl CommandFilter {
 }
 
 impl Client {
+    /// Sends a command to an agent, and waits until it has completed. Returns its latest record, which has the result.
+    ///
+    /// A command waits for an offline agent without a limit, unless it has `expires_in`.
+    ///
+    /// # Errors
+    /// Those of [`Client::create_command`] and [`Client::wait_for_command`].
+    pub async fn send_command(&self, agent: &AgentId, command: &CreateCommand) -> Result<Command, Error> {
+        let created = self.create_command(agent, command).await?;
+        self.wait_for_command(&created.command_id).await
+    }
+
+    /// Queues a command for an agent. Returns before the agent executes it.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators and the agent's senders; [`Code::AgentNotFound`];
+    /// [`Code::WrongState`] if the session is on another agent; [`Code::Busy`] if too many commands are open.
+    pub async fn create_command(&self, agent: &AgentId, command: &CreateCommand) -> Result<Command, Error> {
+        self.fetch(ApiRequest::post(["agents", agent.as_str(), "commands"]).body(command))
+            .await
+    }
+
+    /// Waits until a command has completed, without a time limit. Returns its latest record.
+    ///
+    /// # Errors
+    /// [`Error::CommandFailed`] if it has failed, has expired or was cancelled, and those of [`Client::command`].
+    pub async fn wait_for_command(&self, id: &CommandId) -> Result<Command, Error> {
+        let mut interval = MIN_POLL_INTERVAL;
+        loop {
+            let command = self.command(id).await?;
+            if command.status == CommandStatus::Completed {
+                return Ok(command);
+            }
+            if command.status.is_final() {
+                return Err(Error::CommandFailed(Box::new(command)));
+            }
+            tokio::time::sleep(interval).await;
+            interval = (interval * 2).min(MAX_POLL_INTERVAL);
+        }
+    }
+
     /// Returns one page of the matching commands, oldest first.
     ///
     /// # Errors
@@ -75,7 +116,7 @@ impl Client {
     /// Returns a command.
     ///
     /// # Errors
-    /// [`Code::CommandNotFound`]; [`Code::Forbidden`] for a command of another user's session.
+    /// [`Code::CommandNotFound`]; [`Code::Forbidden`] for a command of another user.
     pub async fn command(&self, id: &CommandId) -> Result<Command, Error> {
         self.fetch(ApiRequest::get(["commands", id.as_str()])).await
     }
@@ -83,7 +124,7 @@ impl Client {
     /// Cancels a command. Fails if the agent has acknowledged it.
     ///
     /// # Errors
-    /// [`Code::Forbidden`] for callers other than operators; [`Code::CommandNotFound`]; [`Code::WrongState`] if its status
+    /// [`Code::Forbidden`] for callers other than operators and its sender; [`Code::CommandNotFound`]; [`Code::WrongState`] if its status
     /// does not allow it.
     pub async fn cancel_command(&self, id: &CommandId) -> Result<Command, Error> {
         self.fetch(ApiRequest::post(["commands", id.as_str(), "cancel"]))

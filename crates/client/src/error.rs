@@ -1,5 +1,6 @@
 //! Errors of API calls.
 
+use regent_types::command::Command;
 use regent_types::session::Session;
 use regent_types::{Code, Problem, SessionName};
 
@@ -53,6 +54,14 @@ pub enum Error {
     /// A session ended while the client waited for it, and a later session has its name.
     #[error("session {0} has ended, and a later session has its name")]
     SessionReplaced(SessionName),
+    /// A command has failed, has expired or was cancelled. Contains its latest record.
+    #[error(
+        "command {} ended as {}: {}",
+        .0.command_id,
+        .0.status.as_str(),
+        .0.error.as_deref().unwrap_or("the agent did not acknowledge it in time")
+    )]
+    CommandFailed(Box<Command>),
     /// The connection to a program in a session broke, or its agent failed. The program may have run.
     #[error("{0}")]
     Program(String),
@@ -78,6 +87,7 @@ impl Error {
             Self::InvalidResponse { .. }
             | Self::SessionEnded(_)
             | Self::SessionReplaced(_)
+            | Self::CommandFailed(_)
             | Self::Program(_)
             | Self::Configuration(_) => false,
         }
@@ -90,7 +100,10 @@ impl Error {
             Self::Unreachable { maybe_applied, .. } => *maybe_applied,
             // A proxy may have forwarded the request, and an invalid response may follow a successful write.
             Self::UnexpectedResponse { .. } | Self::InvalidResponse { .. } | Self::Program(_) => true,
-            Self::SessionEnded(_) | Self::SessionReplaced(_) | Self::Configuration(_) => false,
+            Self::SessionEnded(_)
+            | Self::SessionReplaced(_)
+            | Self::CommandFailed(_)
+            | Self::Configuration(_) => false,
         }
     }
 
@@ -108,6 +121,7 @@ impl Error {
             | Self::InvalidResponse { .. }
             | Self::SessionEnded(_)
             | Self::SessionReplaced(_)
+            | Self::CommandFailed(_)
             | Self::Program(_)
             | Self::Configuration(_) => None,
         }

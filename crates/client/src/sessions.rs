@@ -17,8 +17,8 @@ use crate::request::{ApiRequest, RetryPolicy};
 use crate::{Client, Error};
 
 /// Delay before a starting session is read again. Doubles each time. A process starts in about this time.
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(15);
-const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const MIN_POLL_INTERVAL: Duration = Duration::from_millis(15);
+pub(crate) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time that a measurement takes at most on a healthy agent.
 const MEASUREMENT_DURATION: Duration = Duration::from_secs(3);
 

@@ -50,6 +50,7 @@ mod template_ports;
 mod templates;
 mod tokens;
 mod users;
+mod wait;
 
 use regent_state::{AnyRecord, State};
 use serde_json::{Value, json};
@@ -118,7 +119,7 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(agents::drain))
         .routes(routes!(agents::lost))
         .routes(routes!(agents::token))
-        .routes(routes!(agents::command))
+        .routes(routes!(commands::send))
         .routes(routes!(home_jobs::list_work))
         .routes(routes!(home_jobs::begin_job))
         .routes(routes!(home_jobs::report_job))

@@ -50,6 +50,8 @@ pub struct RegisterAgent {
     pub allowed_users: Option<Vec<UserName>>,
     /// Replaces the groups in [`Agent::allowed`].
     pub allowed_groups: Option<Vec<String>>,
+    /// Replaces [`Agent::senders`].
+    pub senders: Option<Audience>,
     /// JSON text.
     pub metadata: String,
     pub capabilities: Capabilities,
@@ -98,11 +100,13 @@ pub(crate) fn register(txn: &mut Txn<'_>, op: &RegisterAgent) -> Applied {
     txn.authorize(Permission::RegisterAgent(&op.id))?;
     let by_operator = txn.may(Permission::PinAgentProperties);
     let allowed = allowed_after(txn, op)?;
+    let senders = senders_after(txn, op)?;
     let Some(old) = txn.state().agent(&op.id).cloned() else {
         check_limit(txn.state().agents().len(), MAX_AGENTS, "agents")?;
         let new = describe(
             Agent {
                 allowed,
+                senders,
                 ..new_agent(txn, op)
             },
             op,
@@ -121,6 +125,7 @@ pub(crate) fn register(txn: &mut Txn<'_>, op: &RegisterAgent) -> Applied {
     let mut agent = describe(
         Agent {
             allowed,
+            senders,
             ..Agent::clone(&old)
         },
         op,
@@ -158,6 +163,20 @@ fn allowed_after(txn: &Txn<'_>, op: &RegisterAgent) -> Result<Option<Arc<Audienc
     Ok(allowed.non_empty().map(Arc::new))
 }
 
+/// Returns the senders of an agent after a registration.
+fn senders_after(txn: &Txn<'_>, op: &RegisterAgent) -> Result<Option<Arc<Audience>>, Rejection> {
+    let old = txn.state().agent(&op.id).and_then(|agent| agent.senders.clone());
+    let Some(senders) = op.senders.clone() else {
+        return Ok(old);
+    };
+    txn.authorize(Permission::PinAgentProperties)?;
+    senders.check("senders.users", "senders.groups")?;
+    Ok(senders
+        .with_ids(txn.state(), old.as_deref())
+        .non_empty()
+        .map(Arc::new))
+}
+
 fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
     Agent {
         id: op.id.clone(),
@@ -168,6 +187,7 @@ fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
         labels: Labels::new(),
         set_by_operator: SetByOperator::default(),
         allowed: None,
+        senders: None,
         metadata: String::new(),
         scheduling: Scheduling::Eligible,
         connections: BTreeMap::new(),

@@ -67,6 +67,12 @@ pub const MAX_PLACEMENT_REASONS: usize = 50;
 pub const MAX_WAITING: usize = 10_000;
 /// Maximum number of open commands per agent that operators may create.
 pub const MAX_QUEUE: usize = 10_000;
+/// Number of open commands of an agent from which its senders are refused. The rest of the queue is for sessions and operators.
+pub const MAX_QUEUE_FOR_SENDERS: usize = MAX_QUEUE / 2;
+/// Maximum number of open commands per sender.
+pub const MAX_OPEN_COMMANDS_EACH: usize = 100;
+/// Maximum number of commands per sender. Beyond it, the oldest ended one is deleted.
+pub const MAX_SENT_COMMANDS_EACH: usize = 1_000;
 /// Maximum number of sessions per `PlaceQueued`, which bounds the time to apply it.
 pub const MAX_PLACED_AT_ONCE: usize = 256;
 /// Maximum number of tags per session.

@@ -65,8 +65,11 @@ pub enum Permission<'a> {
     DeleteAgent,
 
     ReadCommand(&'a Command),
-    SendCommand,
-    CancelCommand,
+    /// Sending a custom action to this agent. Naming a session in it also needs [`Permission::UseSession`].
+    SendCustomAction(&'a AgentId),
+    /// Sending an action on sessions as a command.
+    SendSessionAction,
+    CancelCommand(&'a Command),
     RetryCommand,
 
     HoldLease(&'a LeaseName),
@@ -293,6 +296,10 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         Principal::User(name) => state.user(name).map(AsRef::as_ref),
         Principal::Agent(_) => None,
     };
+    let has_sent = |command: &Command| {
+        let sender = command.custom().map(|custom| custom.sender_id);
+        user().is_some_and(|user| Some(user.id) == sender)
+    };
     let while_admitted = |session: &Session| match exclusion(state, session, session.agent.as_ref()) {
         Some(why) if role < Role::Operator => Err(Denial::Other(why)),
         _ => Ok(()),
@@ -414,12 +421,25 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::DeleteAgent => operator(false, "delete agents"),
 
         P::ReadCommand(command) => {
-            let session = || state.session_of(command);
-            operator(false, "read commands of other users' sessions")
-                .or_else(|denial| session().filter(|session| owns(session)).map(drop).ok_or(denial))
+            let is_of_own_session = || state.session_of(command).is_some_and(|session| owns(session));
+            operator(
+                has_sent(command) || is_of_own_session(),
+                "read commands of other users",
+            )
         }
-        P::SendCommand => operator(false, "send commands"),
-        P::CancelCommand => operator(false, "cancel commands"),
+        P::SendCustomAction(id) => {
+            let senders = state.agent(id).and_then(|agent| agent.senders.as_ref());
+            let is_sender = senders
+                .zip(user())
+                .is_some_and(|(senders, user)| senders.contains(user));
+            only(is_sender || role >= Role::Operator, &|| {
+                format!(
+                    "{who} is not a sender of agent {id}; an operator can change that with `regent agent register {id} --sender`"
+                )
+            })
+        }
+        P::SendSessionAction => operator(false, "send the actions of sessions as commands"),
+        P::CancelCommand(command) => operator(has_sent(command), "cancel commands that it has not sent"),
         P::RetryCommand => operator(false, "retry commands"),
 
         // Another holder would prevent the agent's own connections from leading.

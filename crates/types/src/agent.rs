@@ -107,7 +107,7 @@ pub struct Capabilities {
     /// Separation of the agent's sessions [default: none].
     #[serde(default, deserialize_with = "lenient::or_unknown")]
     pub isolation: Option<Isolation>,
-    /// Kinds of templates that the agent can start [default: all except `pod`].
+    /// Kinds of templates that the agent can start [default: none, so that it gets no sessions]. Agents of StreamSpace get all except `pod`.
     pub runs: Option<Vec<TemplateKind>>,
     /// Time after which the agent's machine counts as lost if the agent is offline [default: `60s`].
     pub host_timeout: Option<HumanDuration>,
@@ -205,12 +205,46 @@ pub struct RegisterAgent {
     /// Like `allowedUsers`, for the members of up to 128 groups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allowed_groups: Option<Vec<String>>,
+    /// Users and groups that may send custom actions to the agent. Only operators can set them [default: unchanged, and at first nobody].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub senders: Option<Senders>,
     /// Custom JSON of up to 64 KiB.
     #[serde(default)]
     pub metadata: serde_json::Value,
     /// Abilities on which placement depends. Only an agent itself sends them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub capabilities: Option<Capabilities>,
+}
+
+impl RegisterAgent {
+    /// Returns a registration without any properties.
+    pub fn new(agent_id: AgentId) -> Self {
+        Self {
+            agent_id,
+            platform: String::new(),
+            region: String::new(),
+            capacity: Capacity::default(),
+            labels: BTreeMap::new(),
+            folders: Vec::new(),
+            allowed_users: None,
+            allowed_groups: None,
+            senders: None,
+            metadata: serde_json::Value::Null,
+            capabilities: None,
+        }
+    }
+}
+
+/// Users and groups that may send custom actions to an agent. Empty lists mean nobody. Operators always may.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Senders {
+    /// Users, up to 128.
+    #[serde(default)]
+    pub users: Vec<UserName>,
+    /// Groups, up to 128.
+    #[serde(default)]
+    pub groups: Vec<String>,
 }
 
 /// Body of `POST /agents/{id}/drain`.
@@ -266,6 +300,9 @@ pub struct Agent {
     /// Groups that may have sessions on it.
     #[serde(default)]
     pub allowed_groups: Vec<String>,
+    /// Users and groups that may send custom actions to it, besides operators.
+    #[serde(default)]
+    pub senders: Senders,
     /// Custom JSON that was sent when the agent registered.
     pub metadata: serde_json::Value,
     /// Node that holds the connection of the leading replica; `null` if no replica leads.

@@ -1,9 +1,44 @@
 //! REST bodies of `/commands`: instructions that the control plane sends to agents.
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::lenient::{self, Fallback};
-use crate::{AgentId, CommandId, SessionName, Time};
+use crate::{AgentId, CommandId, SessionName, Time, UserName};
+
+/// Maximum size of a payload or result, in bytes of compact JSON.
+pub const MAX_JSON_BYTES: usize = 64 << 10;
+/// Maximum nesting of arbitrary JSON. It is embedded in lists, events and frames, and most decoders, including Regent's, reject
+/// more than 127 levels in total.
+pub const MAX_JSON_DEPTH: usize = 100;
+
+/// Returns whether JSON has at most [`MAX_JSON_DEPTH`] levels.
+pub fn is_shallow(value: &Value) -> bool {
+    fn within(value: &Value, levels: usize) -> bool {
+        match value {
+            Value::Array(values) => levels > 0 && values.iter().all(|value| within(value, levels - 1)),
+            Value::Object(fields) => levels > 0 && fields.values().all(|value| within(value, levels - 1)),
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => true,
+        }
+    }
+    within(value, MAX_JSON_DEPTH)
+}
+
+/// Returns the error with which a custom action fails if its result cannot be stored.
+pub fn check_result(result: &Value) -> Result<(), String> {
+    if !is_shallow(result) {
+        return Err(format!(
+            "the result has more than {MAX_JSON_DEPTH} levels of nesting"
+        ));
+    }
+    let bytes = result.to_string().len();
+    if bytes > MAX_JSON_BYTES {
+        return Err(format!(
+            "the result has {bytes} bytes of JSON; the maximum is {MAX_JSON_BYTES}"
+        ));
+    }
+    Ok(())
+}
 
 /// Status of a command: `pending`, `sent`, `acknowledged`, and finally `completed`, `failed`, `cancelled` or `expired`.
 /// The status never moves backwards within a run; a retry starts a new run.
@@ -80,13 +115,26 @@ pub struct CreateCommand {
     /// Session that the action applies to. Required for the three session actions; must be placed on this agent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session_id: Option<SessionName>,
-    /// Parameters of the action: custom JSON of up to 64 KiB, passed to the agent unchanged.
+    /// Parameters of the action: custom JSON of up to 64 KiB. It must not have a field `sessionId`, in which the cluster tells
+    /// the agent the session.
     #[serde(default)]
-    pub payload: serde_json::Value,
+    pub payload: Value,
     /// Expire the command if the agent does not acknowledge it within this time, up to 366 days [default: no expiry].
     /// Not allowed for session actions, which have fixed timeouts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_in: Option<crate::duration::HumanDuration>,
+}
+
+impl CreateCommand {
+    /// Returns a command without a session and without an expiry.
+    pub fn new(action: impl Into<String>, payload: Value) -> Self {
+        Self {
+            action: action.into(),
+            session_id: None,
+            payload,
+            expires_in: None,
+        }
+    }
 }
 
 /// A command: an instruction to an agent.
@@ -103,7 +151,10 @@ pub struct Command {
     /// Action, such as `start_session`.
     pub action: String,
     /// Parameters of the action.
-    pub payload: serde_json::Value,
+    pub payload: Value,
+    /// User who has sent it; `null` unless its action is a custom one.
+    #[serde(default)]
+    pub sender: Option<UserName>,
     /// Status of the current run.
     #[serde(deserialize_with = "lenient::or_unknown")]
     pub status: CommandStatus,
@@ -122,7 +173,7 @@ pub struct Command {
     /// Time at which the status became final; `null` before.
     pub completed_at: Option<Time>,
     /// Result reported by the agent as custom JSON; `null` unless the command is `completed`.
-    pub result: serde_json::Value,
+    pub result: Value,
 }
 
 /// Response to `GET /commands`.

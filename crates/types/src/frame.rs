@@ -20,9 +20,7 @@ use crate::{ClusterId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, Sess
 pub use crate::home::HomeReport;
 pub use command::{CommandFrame, Exclusive, RemoveHome, SessionTarget, StartSession, StopSession};
 pub use parse::{Envelope, FrameError};
-pub use report::{
-    Ack, Complete, DiskReport, Exit, FailedFrame, HomeSize, Homes, Progress, SessionReport,
-};
+pub use report::{Ack, Complete, DiskReport, Exit, FailedFrame, HomeSize, Homes, Progress, SessionReport};
 
 /// Version of the protocol that this crate implements.
 pub const PROTOCOL: u32 = 3;

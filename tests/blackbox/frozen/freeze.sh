@@ -122,7 +122,8 @@ write POST templates '{"metadata": {"name": "sized"}, "spec": {"baseImage": "exa
     "podTemplate": {"metadata": {"labels": {"a": "b"}}}, "storageClass": "fast"}}'
 
 write POST agents/register '{"agentId": "away", "platform": "docker", "region": "eu", "labels": {"gpu": "yes"},
-    "capacity": {"maxSessions": 5, "cpu": "4", "memory": "8Gi"}, "allowedUsers": ["alice"], "allowedGroups": ["staff"]}'
+    "capacity": {"maxSessions": 5, "cpu": "4", "memory": "8Gi"}, "allowedUsers": ["alice"], "allowedGroups": ["staff"],
+    "senders": {"users": ["alice"], "groups": ["staff"]}}'
 write POST agents/away/commands '{"action": "waits", "payload": {"a": 1}, "expiresIn": "1h"}'
 write POST agents/away/commands '{"action": "cancelled"}'
 write POST "commands/$(jq -r .commandId response)/cancel"

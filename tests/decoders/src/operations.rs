@@ -137,8 +137,15 @@ fn requests() -> Vec<Request> {
         labels: BTreeMap::new(),
         allowed_users: None,
         allowed_groups: None,
+        senders: None,
         metadata: String::new(),
-        capabilities: Capabilities::default(),
+        capabilities: Capabilities {
+            runs: vec![
+                regent_state::record::TemplateKind::Command,
+                regent_state::record::TemplateKind::Image,
+            ],
+            ..Capabilities::default()
+        },
     };
     let connected = AgentConnected {
         agent: agent(),

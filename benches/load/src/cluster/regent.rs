@@ -153,7 +153,9 @@ impl Regent {
 
     /// Registers an agent without capacity limits. Returns its API key.
     pub(crate) async fn register_agent(&self, id: &str, region: &str) -> anyhow::Result<String> {
-        let body = json!({ "agentId": id, "platform": "bench", "region": region });
+        let body = json!({
+            "agentId": id, "platform": "bench", "region": region, "capabilities": { "runs": ["command"] },
+        });
         self.call(0, "POST", "/api/v1/agents/register", Some(body))
             .await?;
         let path = format!("/api/v1/agents/{id}/token");

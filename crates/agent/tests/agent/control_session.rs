@@ -49,6 +49,7 @@ fn command(id: &str, run: u32, action: &str, session: &str, token: u64) -> Comma
         token: FencingToken(token),
         attempt: 1,
         deadline: None,
+        sender: None,
     }
 }
 

@@ -97,6 +97,7 @@ fn command(id: &str, action: &str, session: &str, token: u64) -> CommandFrame {
         token: FencingToken(token),
         attempt: 1,
         deadline: None,
+        sender: None,
     }
 }
 

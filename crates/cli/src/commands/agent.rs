@@ -5,7 +5,9 @@ use std::time::Instant;
 use clap::Subcommand;
 use regent_client::{Client, SessionFilter};
 use regent_types::Code;
-use regent_types::agent::{Agent, AgentStatus, Capacity, DrainAgent, RegisterAgent, SchedulingState};
+use regent_types::agent::{
+    Agent, AgentStatus, Capacity, DrainAgent, RegisterAgent, SchedulingState, Senders,
+};
 use regent_types::duration::HumanDuration;
 use regent_types::session::{Session, SessionState};
 use regent_types::{AgentId, Cpu, Memory, ReplicaName, UserName};
@@ -30,7 +32,7 @@ pub(crate) enum Command {
         /// ID of the agent.
         id: AgentId,
     },
-    /// Set the platform, region, labels and capacity of an agent, or reserve it for users.
+    /// Set the platform, region, labels and capacity of an agent, reserve it for users, or list its senders.
     #[command(after_help = REGISTER_HELP)]
     Register {
         /// ID of the agent.
@@ -62,6 +64,9 @@ pub(crate) enum Command {
         /// Run sessions of all users again.
         #[arg(long, conflicts_with_all = ["users", "groups"])]
         allow_all: bool,
+        /// Let a user, or `group:NAME`, send custom actions; repeatable, replaces all existing senders. '' means nobody.
+        #[arg(long = "sender", value_name = "NAME", value_parser = sender)]
+        senders: Vec<Senders>,
     },
     /// Stop placing new sessions on an agent. Running sessions continue.
     Cordon {
@@ -122,6 +127,18 @@ fn label(text: &str) -> Result<(String, String), String> {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
         _ => Err("a label must be KEY=VALUE".to_owned()),
     }
+}
+
+fn sender(text: &str) -> Result<Senders, String> {
+    let mut senders = Senders::default();
+    if let Some(group) = text.strip_prefix("group:") {
+        senders.groups.push(group.to_owned());
+    } else if !text.is_empty() {
+        senders
+            .users
+            .push(UserName::new(text).map_err(|error| error.to_string())?);
+    }
+    Ok(senders)
 }
 
 const COLUMNS: [&str; 12] = [
@@ -196,10 +213,15 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             users,
             groups,
             allow_all,
+            senders,
         } => {
             let sets_access = allow_all || !users.is_empty() || !groups.is_empty();
+            let senders = senders.into_iter().reduce(|mut all, more| {
+                all.users.extend(more.users);
+                all.groups.extend(more.groups);
+                all
+            });
             let agent = RegisterAgent {
-                agent_id: id,
                 platform,
                 region,
                 capacity: Capacity {
@@ -208,12 +230,11 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                     memory,
                     gpu: None,
                 },
-                folders: Vec::new(),
                 labels: labels.into_iter().collect(),
                 allowed_users: sets_access.then_some(users),
                 allowed_groups: sets_access.then_some(groups),
-                metadata: serde_json::Value::Null,
-                capabilities: None,
+                senders,
+                ..RegisterAgent::new(id)
             };
             one(client.register_agent(&agent).await?)
         }

@@ -35,6 +35,9 @@ pub(crate) fn parse(body: api::RegisterAgent) -> Result<RegisterAgent> {
         labels: body.labels,
         allowed_users: body.allowed_users,
         allowed_groups: body.allowed_groups,
+        senders: body
+            .senders
+            .map(|senders| record::Audience::new(senders.users, senders.groups)),
     })
 }
 
@@ -53,9 +56,7 @@ fn capabilities(reported: api::Capabilities, folders: Vec<String>) -> record::Ca
             api::Isolation::Container => Some(record::Isolation::Container),
             api::Isolation::Unknown => None,
         }),
-        runs: reported
-            .runs
-            .map(|kinds| kinds.into_iter().filter_map(kind).collect()),
+        runs: reported.runs.into_iter().flatten().filter_map(kind).collect(),
         host_timeout: reported.host_timeout.map(HumanDuration::millis),
         shared_storage: reported.shared_storage,
         machine: reported.saves_on.map(regent_state::limits::cut),

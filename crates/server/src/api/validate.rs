@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use regent_state::record::{self, Capacity, Quota, Role};
+use regent_types::command::{MAX_JSON_BYTES, MAX_JSON_DEPTH, is_shallow};
 use regent_types::duration::HumanDuration;
 use regent_types::session::{Placement, Resources};
 use regent_types::{agent, auth};
@@ -21,11 +22,6 @@ const MAX_TAG_BYTES: usize = 256;
 const MAX_LABELS: usize = 64;
 /// Length of a label's key or value, and of other short texts, in bytes.
 const MAX_TEXT_BYTES: usize = 256;
-/// Length of arbitrary JSON in bytes: metadata of an agent, payload of a command.
-const MAX_JSON_BYTES: usize = 64 << 10;
-/// Nesting depth of arbitrary JSON. It is embedded in lists, events and frames, and most decoders, including
-/// Regent's, reject more than 127 levels in total.
-pub(crate) const MAX_JSON_DEPTH: usize = 100;
 /// Maximum duration: 366 days. Prevents overflows when times are added.
 const MAX_SPAN_MS: u64 = 366 * 86_400_000;
 /// Maximum CPU in thousandths of a core: a million cores. Prevents overflows when sessions are added up.
@@ -213,18 +209,6 @@ pub(crate) fn json(field: &str, value: &Value) -> Result<String> {
         ));
     }
     Ok(text)
-}
-
-/// Returns whether the nesting depth is at most [`MAX_JSON_DEPTH`].
-pub(crate) fn is_shallow(value: &Value) -> bool {
-    fn within(value: &Value, levels: usize) -> bool {
-        match value {
-            Value::Array(values) => levels > 0 && values.iter().all(|value| within(value, levels - 1)),
-            Value::Object(fields) => levels > 0 && fields.values().all(|value| within(value, levels - 1)),
-            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => true,
-        }
-    }
-    within(value, MAX_JSON_DEPTH)
 }
 
 #[cfg(test)]

@@ -109,8 +109,15 @@ impl FuzzCluster {
             labels: BTreeMap::new(),
             allowed_users: None,
             allowed_groups: None,
+            senders: None,
             metadata: "{}".to_owned(),
-            capabilities: Capabilities::default(),
+            capabilities: Capabilities {
+                runs: vec![
+                    regent_state::record::TemplateKind::Command,
+                    regent_state::record::TemplateKind::Image,
+                ],
+                ..Capabilities::default()
+            },
         };
         cluster
             .propose_as_admin(Operation::RegisterAgent(register))

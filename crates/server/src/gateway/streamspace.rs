@@ -9,12 +9,11 @@ use std::collections::BTreeMap;
 
 use regent_state::record::Action;
 use regent_types::CommandId;
+use regent_types::command::is_shallow;
 use regent_types::frame::{Envelope, FrameError};
 use regent_types::session::SessionState;
 use serde::Deserialize;
 use serde_json::{Value, json};
-
-use crate::api::validate::is_shallow;
 
 /// Payload of `command_response`, the only response of StreamSpace's Docker agent. It does not contain the command id.
 #[derive(Debug, Deserialize)]

@@ -1,4 +1,4 @@
-//! Serves `/agents`: register, read, cordon, drain and remove agents, and send commands to them.
+//! Serves `/agents`: register, read, cordon, drain and remove agents.
 //!
 //! Registering describes an agent. Only its connection makes it online, and registering never changes whether
 //! it is cordoned.
@@ -11,12 +11,11 @@ use axum::extract::{FromRequest as _, State};
 use axum::http::{Request, StatusCode};
 use axum::response::Response;
 use futures::future::join_all;
-use regent_state::operation::{CreateCommand, CreateToken};
+use regent_state::operation::CreateToken;
 use regent_state::record::{self, Scheduling, Subject};
 use regent_state::{Caller, Operation, Permission, Request as Proposal};
 use regent_types::agent as api;
 use regent_types::auth::ApiToken;
-use regent_types::command::{Command, CreateCommand as CreateCommandBody};
 use regent_types::{AgentId, Cpu, Memory, Time};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -84,7 +83,7 @@ pub(super) async fn get(
 /// Creates or updates the description of an agent. The agent is online only while it is connected. Platform,
 /// region, labels and capacity that an operator sets take precedence: the agent cannot change them and can only
 /// report a smaller capacity. Requires the role operator, or the agent's own token. Only operators can
-/// reserve the agent for users and groups. While a connection leads the agent, its own token changes nothing here: a process
+/// reserve the agent for users and groups, and list its senders. While a connection leads the agent, its own token changes nothing here: a process
 /// sends its properties in `hello`.
 #[utoipa::path(post, path = "/api/v1/agents/register", tag = "agents", operation_id = "registerAgent",
     request_body = api::RegisterAgent,
@@ -285,52 +284,6 @@ pub(super) async fn token(
     super::tokens::created_reply(&request.app, &done, secret)
 }
 
-/// Send a command to an agent
-///
-/// Queues a custom action. Session actions, such as `start_session`, are rejected: use the operations of the
-/// session. Requires the role operator.
-#[utoipa::path(post, path = "/api/v1/agents/{id}/commands", tag = "commands", operation_id = "sendCommand",
-    request_body = CreateCommandBody,
-    params(("id" = AgentId, Path, description = "Agent id"),
-        ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
-    responses((status = 202, description = "The queued command", body = Command), WriteProblems))]
-pub(super) async fn command(
-    Name(agent): Name<AgentId>,
-    Query(NoQuery {}): Query<NoQuery>,
-    request: WriteRequest,
-) -> Result<Response> {
-    let body: CreateCommandBody = request.json()?;
-    if !is_action(&body.action) {
-        return Err(ApiError::field(
-            "action",
-            "must have 1 to 64 characters: letters, digits, `.`, `_` or `-`",
-        ));
-    }
-    if body.action == "stop_session" && body.payload["deletePVC"] == true {
-        return Err(ApiError::field(
-            "payload.deletePVC",
-            "is not supported; delete the session, and then its home",
-        ));
-    }
-    let operation = CreateCommand {
-        id: ids::command_id(),
-        agent,
-        session: body.session_id,
-        payload: validate::json("payload", &body.payload)?,
-        expires_ms: validate::span("expiresIn", body.expires_in)?,
-        action: body.action.into(),
-    };
-    let done = request.propose(Operation::CreateCommand(operation)).await?;
-    super::commands::command_reply(StatusCode::ACCEPTED, &done)
-}
-
-fn is_action(text: &str) -> bool {
-    (1..=64).contains(&text.len())
-        && text
-            .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-'))
-}
-
 /// Converts agents, and adds their heartbeats and disks, which are not replicated. Omits those if their node does not answer.
 async fn live_views(
     request: &ReadRequest,
@@ -398,6 +351,7 @@ pub(super) fn view(record: &record::Agent, state: &regent_state::State) -> api::
     let active = state.active_sessions(&record.id);
     let leading = record.leading();
     let (allowed_users, allowed_groups) = names(record.allowed.as_deref());
+    let (users, groups) = names(record.senders.as_deref());
     api::Agent {
         agent_id: record.id.clone(),
         platform: record.platform.clone(),
@@ -429,6 +383,7 @@ pub(super) fn view(record: &record::Agent, state: &regent_state::State) -> api::
         folders: record.capabilities.folders.iter().cloned().collect(),
         allowed_users,
         allowed_groups,
+        senders: api::Senders { users, groups },
         metadata: stored_json::object(&record.metadata),
         node: leading.map(|connection| connection.node),
         epoch: leading.map(|connection| connection.epoch),

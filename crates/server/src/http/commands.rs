@@ -1,25 +1,30 @@
 //! Serves `/commands`: commands for agents and their results.
 //!
-//! A user sees the commands of their own sessions, an agent its own commands, an operator all.
+//! Users see the commands that they have sent and those of their own sessions. Operators see all.
 
 use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::Response;
+use regent_state::limits::MAX_ACTION;
+use regent_state::operation::CreateCommand;
 use regent_state::record::{self, CommandState};
-use regent_state::{Operation, Permission};
+use regent_state::{Operation, Permission, State};
 use regent_types::command::{self as api, CommandStatus};
+use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, CommandId, Revision, SessionName, Time};
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::IntoParams;
 
 use super::stored_json;
-use crate::api::error::{Result, find};
+use super::wait::Wait;
+use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::paging::{Keys, Page, contains};
 use crate::api::query::{Consistency, Name, NoQuery, Query, Read};
-use crate::api::response;
+use crate::api::{response, validate};
+use crate::ids;
 use crate::request::{Committed, ReadRequest, WriteRequest};
 
 /// Query of `GET /commands`.
@@ -51,7 +56,7 @@ pub(super) struct ListCommands {
 
 /// List commands
 ///
-/// Sorted by creation, oldest first. Users see the commands of their own sessions, operators all.
+/// Sorted by creation, oldest first. Users see those that they have sent and those of their own sessions, operators all.
 #[utoipa::path(get, path = "/api/v1/commands", tag = "commands", operation_id = "listCommands",
     params(ListCommands),
     responses((status = 200, description = "One page", body = api::CommandList), ReadProblems))]
@@ -95,7 +100,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
 
 /// Get a command
 ///
-/// Requires the user of the command's session, or an operator.
+/// Requires the command's sender, the user of its session, or an operator.
 #[utoipa::path(get, path = "/api/v1/commands/{id}", tag = "commands", operation_id = "getCommand",
     params(("id" = CommandId, Path, description = "Command id"), Read),
     responses((status = 200, description = "The command", body = api::Command), ReadProblems))]
@@ -115,9 +120,93 @@ pub(super) async fn get(
     ))
 }
 
+/// Query of [`send`].
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct SendQuery {
+    /// Answer when the command has ended, but after this time at the latest: up to `5m` [default: at once]. Check `status` in
+    /// the response. To wait again, repeat the request with the same `Idempotency-Key`.
+    #[param(value_type = Option<String>, example = "30s")]
+    wait: Option<HumanDuration>,
+}
+
+/// Send a command to an agent
+///
+/// Queues an action for the agent's leading replica. It runs at least once, and can run again on another replica. The agent's
+/// `senders` may send custom actions, and name only their own sessions; all else requires the role operator.
+#[utoipa::path(post, path = "/api/v1/agents/{id}/commands", tag = "commands", operation_id = "sendCommand",
+    request_body = api::CreateCommand,
+    params(("id" = AgentId, Path, description = "Agent id"), SendQuery,
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    responses((status = 202, description = "The command: `pending`, or its status after `wait`", body = api::Command), WriteProblems))]
+pub(super) async fn send(
+    Name(agent): Name<AgentId>,
+    Query(query): Query<SendQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let wait = Wait::admit(query.wait, &request.caller)?;
+    let body: api::CreateCommand = request.json()?;
+    check_command(&body)?;
+    let operation = CreateCommand {
+        id: ids::command_id(),
+        agent,
+        session: body.session_id,
+        payload: validate::json("payload", &body.payload)?,
+        expires_ms: validate::span("expiresIn", body.expires_in)?,
+        action: body.action.into(),
+    };
+    let done = request.propose(Operation::CreateCommand(operation)).await?;
+    let id = &done.record::<record::Command>()?.id;
+
+    let has_ended = |state: &State| state.command(id).is_none_or(|command| command.state.is_final());
+    if let Some(wait) = wait
+        && let Some(latest) = wait.until(&request, done.revision, &has_ended).await
+        && let Some(command) = latest.state().command(id)
+        && latest.may(Permission::ReadCommand(command))
+    {
+        return Ok(response::record(
+            StatusCode::ACCEPTED,
+            latest.revision(),
+            command.changed,
+            &view(command),
+        ));
+    }
+    command_reply(StatusCode::ACCEPTED, &done)
+}
+
+fn check_command(body: &api::CreateCommand) -> Result<()> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
+    if !(1..=MAX_ACTION).contains(&body.action.len()) || !body.action.bytes().all(is_allowed) {
+        let message = format!("must have 1 to {MAX_ACTION} characters: letters, digits, `.`, `_` or `-`");
+        return Err(ApiError::field("action", message));
+    }
+    if body.action == "stop_session" && body.payload["deletePVC"] == true {
+        return Err(ApiError::field(
+            "payload.deletePVC",
+            "is not supported; delete the session, and then its home",
+        ));
+    }
+
+    // Agents read the session from this field, and those in Go ignore its case.
+    let mut fields = body.payload.as_object().into_iter().flatten();
+    let is_own = |value: &Value| {
+        body.session_id
+            .as_ref()
+            .is_some_and(|name| value == name.as_str())
+    };
+    if fields.any(|(key, value)| key.to_uppercase() == "SESSIONID" && !is_own(value)) {
+        return Err(ApiError::field(
+            "payload.sessionId",
+            "is reserved; name a session of this agent in `sessionId` of the command, or rename the field",
+        ));
+    }
+    Ok(())
+}
+
 /// Cancel a command
 ///
-/// Answers 409 if the agent has already acknowledged the command. Requires the role operator.
+/// Answers 409 if the agent has already acknowledged the command. Requires its sender, or an operator.
 #[utoipa::path(post, path = "/api/v1/commands/{id}/cancel", tag = "commands", operation_id = "cancelCommand",
     params(("id" = CommandId, Path, description = "Command id"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
@@ -147,7 +236,7 @@ pub(super) async fn retry(
     command_reply(StatusCode::ACCEPTED, &done)
 }
 
-pub(super) fn command_reply(status: StatusCode, done: &Committed) -> Result<Response> {
+fn command_reply(status: StatusCode, done: &Committed) -> Result<Response> {
     let record = done.record::<record::Command>()?;
     Ok(response::record(
         status,
@@ -180,11 +269,12 @@ pub(super) fn view(record: &record::Command) -> api::Command {
         action: record.action.as_str().to_owned(),
         payload: match &record.payload {
             record::Payload::None => Value::Null,
-            record::Payload::Json(text) => stored_json::parse(text),
+            record::Payload::Custom(custom) => stored_json::parse(&custom.json),
             record::Payload::CreateHome(id)
             | record::Payload::UseHome(id)
             | record::Payload::RemoveHome(id) => serde_json::json!({ "homeId": id }),
         },
+        sender: record.custom().map(|custom| custom.sender.clone()),
         status,
         run: record.run,
         attempts: record.attempts,

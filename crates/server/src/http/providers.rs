@@ -228,7 +228,7 @@ fn check(spec: &api::ProviderSpec) -> Result<()> {
         holds.then_some(()).ok_or_else(|| ApiError::field(field, message))
     };
     let json = serde_json::json!(spec);
-    let fits = json.to_string().len() <= MAX_SETTINGS_BYTES && validate::is_shallow(&json);
+    let fits = json.to_string().len() <= MAX_SETTINGS_BYTES && regent_types::command::is_shallow(&json);
     require(
         fits,
         "body",

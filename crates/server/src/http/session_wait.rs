@@ -1,6 +1,4 @@
 //! Serves `POST /sessions?wait=`: delays the response until the new session runs or has ended.
-//!
-//! Invariant: a request is refused only before its session is created. After that, the response is the latest known record.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,15 +11,9 @@ use regent_types::{Revision, SessionName};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::event_limits::{Permit, Streams};
-use crate::api::error::{ApiError, Result};
+use super::wait::Wait;
 use crate::app::AppState;
-use crate::auth::caller::AuthenticatedCaller;
 use crate::request::WriteRequest;
-
-static WAITING: Streams = Streams::new("requests that wait for a session");
-/// Maximum of `wait`. Long enough for the pull of an image.
-const MAX_WAIT: HumanDuration = HumanDuration(300_000);
 
 /// Query of `POST /sessions`.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -31,59 +23,23 @@ pub(super) struct CreateQuery {
     /// Answer when the session runs or has ended, but after this time at the latest: up to `5m` [default: at once]. Check
     /// `state` in the response. To wait again, repeat the request with the same `Idempotency-Key`.
     #[param(value_type = Option<String>, example = "30s")]
-    wait: Option<HumanDuration>,
+    pub(super) wait: Option<HumanDuration>,
 }
 
-/// Permission of one request to wait.
-pub(super) struct Wait {
-    timeout: Duration,
-    _permit: Permit<'static>,
-}
-
-impl CreateQuery {
-    /// Checks the time, and answers 429 if too many requests wait.
-    pub(super) fn admit(&self, caller: &AuthenticatedCaller) -> Result<Option<Wait>> {
-        let Some(wait) = self.wait else { return Ok(None) };
-        if wait.millis() > MAX_WAIT.millis() {
-            return Err(ApiError::field("wait", format!("must be at most {MAX_WAIT}")));
-        }
-        Ok(Some(Wait {
-            timeout: Duration::from_millis(wait.millis()),
-            _permit: WAITING.open(caller)?,
-        }))
-    }
-}
-
-impl Wait {
-    /// Waits until the session runs or has ended, the time is over, or this node stops. Returns its record with the state that
-    /// contains it, unless the caller can no longer read it. `revision` is that of the request.
-    pub(super) async fn settle(
-        self,
-        request: &WriteRequest,
-        created: &Session,
-        revision: Revision,
-    ) -> Option<(Arc<View>, Arc<Session>)> {
-        let app = &request.app;
-        let mut applied = app.node().applied();
-        let is_settled = || {
-            let view = app.node().view();
-            let session = latest(&view.state, created);
-            view.revision >= revision && session.is_none_or(|session| !session.state.is_transitional())
-        };
-        tokio::select! {
-            () = async { while !is_settled() && applied.changed().await.is_ok() {} } => {}
-            () = tokio::time::sleep(self.timeout) => {}
-            () = app.stopping().cancelled() => {}
-        }
-        let view = app.node().view();
-        let session = latest(&view.state, created)?.clone();
-        let caller = request
-            .caller
-            .revalidate(&view.state, app.node().cluster_now())
-            .ok()?;
-        let is_readable = caller.may(&view.state, Permission::ReadSession(&session));
-        is_readable.then_some((view, session))
-    }
+/// Waits until a new session runs or has ended. Returns its record with the state that contains it, unless the caller can no longer
+/// read it. `revision` is that of the request.
+pub(super) async fn settle(
+    wait: Wait,
+    request: &WriteRequest,
+    created: &Session,
+    revision: Revision,
+) -> Option<(Arc<View>, Arc<Session>)> {
+    let is_settled =
+        |state: &State| latest(state, created).is_none_or(|session| !session.state.is_transitional());
+    let read = wait.until(request, revision, &is_settled).await?;
+    let session = latest(read.state(), created)?.clone();
+    read.may(Permission::ReadSession(&session))
+        .then_some((read.view, session))
 }
 
 /// Returns the current record of a session, unless another session has its name now.

@@ -17,8 +17,9 @@ use utoipa::IntoParams;
 
 use super::custom_session::Customization;
 use super::session_view::{for_guest, program, view, view_in, with_url};
-use super::session_wait::{CreateQuery, Wait, await_confirmed_end};
+use super::session_wait::{CreateQuery, await_confirmed_end, settle};
 use super::templates::{stored_on_host_lost, stored_restart};
+use super::wait::Wait;
 use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::paging::Page;
@@ -196,7 +197,7 @@ pub(super) async fn get(
     params(CreateQuery, ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The new session: `pending`, or its state after `wait`", body = api::Session), WriteProblems))]
 pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteRequest) -> Result<Response> {
-    let wait = query.admit(&request.caller)?;
+    let wait = Wait::admit(query.wait, &request.caller)?;
     let mut body: api::CreateSession = request.json()?;
     let custom = Customization::take(&mut body)?;
     let user = match body.user {
@@ -285,7 +286,7 @@ async fn created_reply(request: &WriteRequest, done: &Committed, wait: Option<Wa
     let status = StatusCode::ACCEPTED;
     let created = done.record::<record::Session>()?;
     if let Some(wait) = wait
-        && let Some((view, latest)) = wait.settle(request, created, done.revision).await
+        && let Some((view, latest)) = settle(wait, request, created, done.revision).await
     {
         let body = with_url(
             &request.app,

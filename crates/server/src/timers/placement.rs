@@ -176,8 +176,15 @@ mod tests {
             labels: std::collections::BTreeMap::new(),
             allowed_users: None,
             allowed_groups: None,
+            senders: None,
             metadata: "{}".to_owned(),
-            capabilities: Capabilities::default(),
+            capabilities: Capabilities {
+                runs: vec![
+                    regent_state::record::TemplateKind::Command,
+                    regent_state::record::TemplateKind::Image,
+                ],
+                ..Capabilities::default()
+            },
         };
         apply_as_admin(state, START, Operation::RegisterAgent(register));
         let connected = AgentConnected {

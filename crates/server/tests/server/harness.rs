@@ -137,7 +137,7 @@ impl Node {
 
     pub(crate) async fn register(&self, agent: &str) -> Value {
         let capacity = json!({"maxSessions": 100, "cpu": "64 cores", "memory": "256Gi"});
-        let body = json!({"agentId": agent, "platform": "process", "capacity": capacity});
+        let body = json!({"agentId": agent, "platform": "process", "capacity": capacity, "capabilities": {"runs": ["command", "image"]}});
         let response = self.post("agents/register", body).await;
         assert!(response.status < 300, "{}", response.text);
         response.body

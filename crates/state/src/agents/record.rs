@@ -36,6 +36,8 @@ pub struct Agent {
     pub set_by_operator: SetByOperator,
     /// Users and groups that may have sessions on it; `None` means all. Only an operator sets them.
     pub allowed: Option<Arc<Audience>>,
+    /// Users and groups that may send custom actions to it, besides operators; `None` means nobody. Only an operator sets them.
+    pub senders: Option<Arc<Audience>>,
     /// JSON text reported by the agent.
     pub metadata: String,
     /// Controls whether new sessions are placed on it.
@@ -116,12 +118,14 @@ impl Agent {
         self.protocol == 2
     }
 
+    /// Returns true if it gets sessions: it has said what it runs, or is an agent of `StreamSpace`, which cannot say that.
+    pub(crate) fn runs_sessions(&self) -> bool {
+        !self.capabilities.runs.is_empty() || self.is_streamspace()
+    }
+
     /// Returns true if its sessions are pods, and their homes are claims.
     pub(crate) fn runs_pods(&self) -> bool {
-        self.capabilities
-            .runs
-            .as_ref()
-            .is_some_and(|kinds| kinds.contains(&TemplateKind::Pod))
+        self.capabilities.runs.contains(&TemplateKind::Pod)
     }
 
     /// Returns the time offline, in milliseconds, after which its machine counts as lost.
@@ -209,8 +213,8 @@ impl Correct for Agent {
 pub struct Capabilities {
     /// Separation of its sessions. An agent without it is assumed to enforce nothing.
     pub isolation: Option<Isolation>,
-    /// Kinds of templates that it can start. An agent without them is assumed to start all.
-    pub runs: Option<Vec<TemplateKind>>,
+    /// Kinds of templates that it can start. See [`Agent::runs_sessions`].
+    pub runs: Vec<TemplateKind>,
     /// See [`Agent::host_timeout`].
     pub host_timeout: Option<u64>,
     /// Name of the storage of its persistent homes. Agents with the same name see the same homes.

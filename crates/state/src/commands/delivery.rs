@@ -225,17 +225,15 @@ pub(crate) fn overdue(txn: &mut Txn<'_>, id: &CommandId, changed: Revision) -> A
     };
     match due(txn.state(), &command, now) {
         Some(Overdue::Expiry) => {
-            // Only commands of operators expire, and no session waits for those.
+            // Only custom actions expire, and no session waits for those.
             Ok(finish(txn, &command, CommandState::Expired { at: now }).into())
         }
         Some(Overdue::Acknowledgement) => Ok(resend_later(txn, &command).into()),
         Some(Overdue::Execution) => {
             let limit = command.action.timeout_ms() / 1000;
-            // Custom actions may run more than once. A session action that has exceeded its time limit would probably
-            // exceed it again.
-            let retryable = matches!(command.action, Action::Custom(_));
+            // Another run would probably exceed the limit again, and this one may still be executing.
             let error = format!("the agent did not finish it within {limit} s");
-            Ok(fail(txn, &command, &error, retryable).into())
+            Ok(fail(txn, &command, &error, false).into())
         }
         None => Ok(Outcome::Stale),
     }

@@ -1,12 +1,13 @@
 //! Commands for agents.
 
 use std::fmt;
+use std::sync::Arc;
 
 use arcstr::ArcStr;
 use serde::{Deserialize, Serialize};
 
 use regent_types::command::CommandStatus;
-use regent_types::{AgentId, CommandId, Epoch, HomeId, Revision, SessionName, StartId};
+use regent_types::{AgentId, CommandId, Epoch, HomeId, Revision, SessionName, StartId, UserId, UserName};
 
 use crate::limits::{
     CUSTOM_ACTION_TIMEOUT_MS, HIBERNATE_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS,
@@ -63,8 +64,8 @@ pub struct Command {
 pub enum Payload {
     /// No arguments.
     None,
-    /// JSON text of a custom action.
-    Json(ArcStr),
+    /// Arguments of a custom action.
+    Custom(Arc<CustomPayload>),
     /// The start creates this home unless it exists.
     CreateHome(HomeId),
     /// The start fails unless this home exists.
@@ -73,10 +74,29 @@ pub enum Payload {
     RemoveHome(HomeId),
 }
 
+/// Arguments of a custom action, with the user who has sent it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CustomPayload {
+    /// JSON text.
+    pub json: Box<str>,
+    /// Name of the user.
+    pub sender: UserName,
+    /// Id of the user. A later user of that name has another one.
+    pub sender_id: UserId,
+}
+
 // With the two counters of its `Arc`, a command fits into an allocation of 224 bytes. The next size is 256.
 const _: () = assert!(size_of::<Command>() <= 208);
 
 impl Command {
+    /// Returns the arguments and the sender of a custom action.
+    pub fn custom(&self) -> Option<&CustomPayload> {
+        match &self.payload {
+            Payload::Custom(custom) => Some(custom),
+            Payload::None | Payload::CreateHome(_) | Payload::UseHome(_) | Payload::RemoveHome(_) => None,
+        }
+    }
+
     /// Returns the time from which it may be sent, if it waits to be sent or resent.
     pub fn backoff(&self) -> Option<Deadline> {
         match &self.state {

@@ -1,17 +1,22 @@
-//! Requests of operators about commands: create, cancel and retry.
+//! Requests of operators and senders about commands: create, cancel and retry.
 //!
 //! Invariant: a command that acts on a session follows the same rules as a request to that session.
 
 use std::sync::Arc;
 
-use regent_types::{AgentId, CommandId, SessionName};
+use regent_types::{AgentId, CommandId, Principal, SessionName};
 use serde::{Deserialize, Serialize};
 
 use super::{NewCommand, cancelled, finish, next_run, queue};
-use crate::limits::{MAX_ACTION, MAX_JSON, MAX_QUEUE, MAX_SPAN_MS};
+use crate::limits::{
+    MAX_ACTION, MAX_JSON, MAX_OPEN_COMMANDS_EACH, MAX_QUEUE, MAX_QUEUE_FOR_SENDERS, MAX_SENT_COMMANDS_EACH,
+    MAX_SPAN_MS,
+};
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{Action, Agent, Command, CommandState, Payload, Session, SessionState};
+use crate::record::{
+    Action, Agent, Command, CommandState, CustomPayload, Payload, Session, SessionState, User,
+};
 use crate::sessions::commands as effects;
 use crate::sessions::requests::{self, SessionOperation};
 use crate::sessions::sleep;
@@ -34,9 +39,13 @@ pub struct CreateCommand {
     pub expires_ms: Option<u64>,
 }
 
-/// Queues a command for an operator. Session actions are handled like a request to the session itself.
+/// Queues a command. Session actions are handled like a request to the session itself.
 pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateCommand) -> Applied {
-    txn.authorize(Permission::SendCommand)?;
+    if matches!(op.action, Action::Custom(_)) {
+        txn.authorize(Permission::SendCustomAction(&op.agent))?;
+    } else {
+        txn.authorize(Permission::SendSessionAction)?;
+    }
     txn.state().require::<Agent>(&op.agent)?;
     if op.payload.len() > MAX_JSON {
         return Err(Rejection::invalid(
@@ -130,6 +139,7 @@ fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
         op.action.clone(),
     );
     if let Some(name) = &op.session {
+        txn.authorize(Permission::UseSession(txn.state().require::<Session>(name)?))?;
         let session = require_session_on(txn.state(), name, &op.agent)?;
         if session.state.is_final() {
             return Err(Rejection::WrongState(format!(
@@ -140,21 +150,69 @@ fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
         new.start = session.start();
         new.generation = session.generation;
     }
-    if txn.state().queued(&op.agent) >= MAX_QUEUE {
+
+    let limit = if txn.has_limits() {
+        MAX_QUEUE_FOR_SENDERS
+    } else {
+        MAX_QUEUE
+    };
+    if txn.state().queued(&op.agent) >= limit {
         return Err(Rejection::Busy(format!(
-            "{MAX_QUEUE} commands are queued for agent {}, which is the maximum; try again later",
+            "{limit} commands are queued for agent {}, which is the maximum; try again later",
             op.agent
         )));
     }
+    let Some(Principal::User(sender)) = txn.actor.principal() else {
+        return Err(Rejection::Forbidden(
+            "only users can send custom actions".to_owned(),
+        ));
+    };
+    let sender = txn.state().require::<User>(&sender)?.clone();
+    if txn.has_limits() {
+        make_room_for(txn, &sender)?;
+    }
+
+    let payload = CustomPayload {
+        json: op.payload.as_str().into(),
+        sender: sender.name.clone(),
+        sender_id: sender.id,
+    };
     new.expires_at = op.expires_ms.map(|ms| txn.now().plus(ms));
-    Ok(queue(txn, new.with(Payload::Json(op.payload.as_str().into()))).into())
+    Ok(queue(txn, new.with(Payload::Custom(Arc::new(payload)))).into())
+}
+
+/// Rejects a sender with too many open commands. Deletes the oldest ended command of a sender with too many.
+fn make_room_for(txn: &mut Txn<'_>, sender: &User) -> Result<(), Rejection> {
+    let state = txn.state();
+    let Some(ids) = state.index.by_sender.get(&sender.id) else {
+        return Ok(());
+    };
+    // A former operator can have many more.
+    let commands = || {
+        ids.values()
+            .take(MAX_SENT_COMMANDS_EACH)
+            .filter_map(|id| state.command(id))
+    };
+    if commands().filter(|command| !command.state.is_final()).count() >= MAX_OPEN_COMMANDS_EACH {
+        return Err(Rejection::Busy(format!(
+            "user {} has {MAX_OPEN_COMMANDS_EACH} open commands, which is the maximum; wait for their end, or cancel some",
+            sender.name
+        )));
+    }
+    if ids.len() >= MAX_SENT_COMMANDS_EACH
+        && let Some(oldest) = commands().find(|command| command.state.is_final())
+    {
+        let id = oldest.id.clone();
+        txn.remove::<Command>(EventKind::CommandDeleted, &id, "");
+    }
+    Ok(())
 }
 
 /// Cancels a command before it is acknowledged. Of the session actions, only a start can be cancelled after it was
 /// sent, and the session is then stopped: the agent may be executing the command already.
 pub(crate) fn cancel(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
-    txn.authorize(Permission::CancelCommand)?;
     let command = txn.state().require::<Command>(id)?.clone();
+    txn.authorize(Permission::CancelCommand(&command))?;
     if !matches!(
         command.state,
         CommandState::Pending { .. } | CommandState::Sent { .. }
@@ -165,7 +223,12 @@ pub(crate) fn cancel(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
         )));
     }
     effects::may_cancel(txn.state(), &command)?;
-    let state = cancelled(txn, "cancelled by an operator");
+    let reason = if txn.has_limits() {
+        "cancelled by its sender"
+    } else {
+        "cancelled by an operator"
+    };
+    let state = cancelled(txn, reason);
     let command = finish(txn, &command, state);
     effects::cancelled(txn, &command);
     Ok(command.into())

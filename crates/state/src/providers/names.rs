@@ -87,7 +87,8 @@ fn listed(state: &State) -> impl Iterator<Item = &UserName> {
         state
             .agents()
             .values()
-            .filter_map(|agent| agent.allowed.as_deref()),
+            .flat_map(|agent| [agent.allowed.as_deref(), agent.senders.as_deref()])
+            .flatten(),
     );
     lists.flat_map(|list| list.users.keys())
 }

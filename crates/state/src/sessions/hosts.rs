@@ -47,9 +47,13 @@ const MIN_AGENTS_FOR_PAUSE: usize = 3;
 
 impl State {
     /// Returns true if more than half of at least three agents are offline. The control plane or its network is then the
-    /// likelier fault, so no session is replaced automatically. Agents that were given up or have never connected do not count.
+    /// likelier fault, so no session is replaced automatically. Agents that were given up, have never connected or run no sessions do not count.
     pub fn replacement_is_paused(&self) -> bool {
-        let counted = || self.agents().values().filter(|agent| !agent.is_lost);
+        let counted = || {
+            self.agents()
+                .values()
+                .filter(|agent| !agent.is_lost && agent.runs_sessions())
+        };
         let all = counted().count();
         let offline = counted().filter(|agent| !agent.is_online()).count();
         all >= MIN_AGENTS_FOR_PAUSE && offline * 2 > all

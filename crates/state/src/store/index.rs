@@ -78,6 +78,8 @@ pub(crate) struct Indexes {
     lines: OrdMap<(Line, QueuePosition), CommandId>,
     /// All commands by session and position.
     pub(crate) by_session: OrdMap<(SessionName, QueuePosition), CommandId>,
+    /// Commands with custom actions by their sender, including ended ones.
+    pub(crate) by_sender: OrdMap<UserId, OrdMap<QueuePosition, CommandId>>,
     /// Open commands that wait to be sent or resent.
     pub(crate) unsent: OrdMap<AgentId, OrdMap<QueuePosition, CommandId>>,
     /// The subset of `unsent` that waits for a backoff.
@@ -304,10 +306,19 @@ impl Indexes {
         if let Some(session) = &command.session {
             self.by_session.insert((session.clone(), command.seq), id.clone());
         }
+        self.add_to_sender(command);
         if let Some(at) = command.state.ended_at() {
             self.ended_commands.insert((at, id.clone()));
         } else {
             self.add_open_command(command);
+        }
+    }
+
+    /// Adds a command to those of its sender, if it has one.
+    pub(crate) fn add_to_sender(&mut self, command: &Command) {
+        if let Some(custom) = command.custom() {
+            let sent = self.by_sender.entry(custom.sender_id).or_default();
+            sent.insert(command.seq, command.id.clone());
         }
     }
 
@@ -352,6 +363,9 @@ impl Indexes {
         let id = &command.id;
         if let Some(session) = &command.session {
             self.by_session.remove(&(session.clone(), command.seq));
+        }
+        if let Some(custom) = command.custom() {
+            drop_from_map(&mut self.by_sender, &custom.sender_id, &command.seq);
         }
         if let Some(at) = command.state.ended_at() {
             self.ended_commands.remove(&(at, id.clone()));

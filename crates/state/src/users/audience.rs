@@ -50,10 +50,15 @@ pub(super) fn bind(txn: &mut Txn<'_>, user: &User) {
         }
     }
     for (_, mut agent) in txn.state().agents().clone() {
-        if let Some(list) = bound(agent.allowed.as_deref()) {
-            Arc::make_mut(&mut agent).allowed = Some(list.into());
-            txn.put_without_event(Arc::unwrap_or_clone(agent));
+        let allowed = bound(agent.allowed.as_deref());
+        let senders = bound(agent.senders.as_deref());
+        if allowed.is_none() && senders.is_none() {
+            continue;
         }
+        let changed = Arc::make_mut(&mut agent);
+        changed.allowed = allowed.map(Arc::new).or(changed.allowed.take());
+        changed.senders = senders.map(Arc::new).or(changed.senders.take());
+        txn.put_without_event(Arc::unwrap_or_clone(agent));
     }
 }
 

@@ -2,14 +2,17 @@
 //! after each step.
 
 use regent_state::limits::{
-    MAX_CANDIDACIES_EACH, MAX_COMMANDS_EACH, MAX_LEASES, MAX_LEASES_EACH, MAX_LIVE_EACH, MAX_QUEUE,
-    MAX_SESSION_BYTES_EACH, MAX_SESSIONS_EACH, MAX_WAITING_EACH,
+    MAX_CANDIDACIES_EACH, MAX_COMMANDS_EACH, MAX_LEASES, MAX_LEASES_EACH, MAX_LIVE_EACH,
+    MAX_OPEN_COMMANDS_EACH, MAX_QUEUE, MAX_QUEUE_FOR_SENDERS, MAX_SENT_COMMANDS_EACH, MAX_SESSION_BYTES_EACH,
+    MAX_SESSIONS_EACH, MAX_WAITING_EACH,
 };
 use regent_state::operation::{
-    AgentConnected, Campaign, CommandReport, CreateSession, CreateToken, CreateUser, InitCluster,
-    PatchSession, RegisterAgent, ReportedSession, ReportedState, SessionOperation,
+    AgentConnected, Campaign, CommandReport, CreateCommand, CreateSession, CreateToken, CreateUser,
+    InitCluster, PatchSession, RegisterAgent, ReportedSession, ReportedState, SessionOperation,
 };
-use regent_state::record::{Capabilities, Capacity, Choices, Labels, Quota, Role, Subject, WaiterLocation};
+use regent_state::record::{
+    Audience, Capabilities, Capacity, Choices, Labels, Quota, Role, Subject, TemplateKind, WaiterLocation,
+};
 use regent_state::{
     Applied, Caller, Idempotency, Leadership, MAX_EVENT_BYTES, MAX_RECORDED_EACH, Meta, Operation, Outcome,
     Rejection, Request, State,
@@ -156,8 +159,15 @@ fn connect(state: &mut State, sessions: impl Iterator<Item = String>) {
         labels: Labels::new(),
         allowed_users: None,
         allowed_groups: None,
+        senders: Some(Audience::new(
+            ["alice", "bob"].map(|name| UserName::new(name).unwrap()),
+            [],
+        )),
         metadata: String::new(),
-        capabilities: Capabilities::default(),
+        capabilities: Capabilities {
+            runs: vec![TemplateKind::Command, TemplateKind::Image],
+            ..Capabilities::default()
+        },
     };
     apply(state, token("admin"), Operation::RegisterAgent(register)).unwrap();
     let sessions = sessions.map(|name| ReportedSession {
@@ -226,6 +236,18 @@ fn work(state: &mut State) {
             apply(state, NODE, completed).unwrap();
         }
     }
+}
+
+fn send(state: &mut State, who: &str) -> Applied {
+    let create = CreateCommand {
+        id: CommandId::new(format!("{who}-{}", state.revision())).unwrap(),
+        agent: AgentId::new("dev").unwrap(),
+        session: None,
+        action: "greet".to_owned().into(),
+        payload: "{}".to_owned(),
+        expires_ms: None,
+    };
+    apply(state, token(who), Operation::CreateCommand(create))
 }
 
 fn is_quota(applied: &Applied) -> bool {
@@ -563,4 +585,32 @@ fn acquire_once(state: &mut State, who: &str, key: u64) -> Applied {
         )?;
     }
     Ok(applied)
+}
+
+#[test]
+fn sender_has_few_open_commands_and_a_bounded_history() {
+    let mut state = cluster();
+    connect(&mut state, std::iter::empty());
+    send(&mut state, "bob").unwrap();
+    for _ in 0..=MAX_SENT_COMMANDS_EACH / MAX_OPEN_COMMANDS_EACH {
+        for _ in 0..MAX_OPEN_COMMANDS_EACH {
+            send(&mut state, "alice").unwrap();
+        }
+        assert!(matches!(send(&mut state, "alice"), Err(Rejection::Busy(_))));
+        work(&mut state);
+    }
+    assert_eq!(state.commands().len(), MAX_SENT_COMMANDS_EACH + 1);
+    state.check().unwrap();
+}
+
+#[test]
+fn senders_leave_room_in_the_queue_for_sessions() {
+    let mut state = cluster();
+    connect(&mut state, std::iter::empty());
+    for _ in 0..MAX_QUEUE_FOR_SENDERS {
+        send(&mut state, "admin").unwrap();
+    }
+    assert!(matches!(send(&mut state, "alice"), Err(Rejection::Busy(_))));
+    create_with(&mut state, "alice", "work", |create| create.queue = Some(false)).unwrap();
+    send(&mut state, "admin").unwrap();
 }

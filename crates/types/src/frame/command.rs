@@ -27,6 +27,9 @@ pub struct CommandFrame {
     /// Timeout of the execution in milliseconds, starting at the acknowledgement.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deadline: Option<u64>,
+    /// User who has sent a custom action.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sender: Option<UserName>,
 }
 
 /// Payload of `hibernate_session` and `wake_session`, and part of every other command about a session.

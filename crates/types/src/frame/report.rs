@@ -73,6 +73,20 @@ pub struct FailedFrame {
     pub waiting: bool,
 }
 
+impl FailedFrame {
+    /// Returns the report of a failure that is not retried.
+    pub fn permanent(command_id: CommandId, run: Option<u32>, error: String) -> Self {
+        Self {
+            command_id,
+            run,
+            error,
+            retryable: false,
+            home_missing: false,
+            waiting: false,
+        }
+    }
+}
+
 /// Payload of `status`, and a session in `hello`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

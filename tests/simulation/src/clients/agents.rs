@@ -721,9 +721,10 @@ async fn connect(
     let mut body = json!({
         "agentId": config.agent, "platform": "process",
         "capacity": {"maxSessions": 1_000, "cpu": "1000 cores", "memory": "4Ti"},
+        "capabilities": {"runs": ["command", "image"]},
     });
     if let Some(ms) = config.host_timeout_ms {
-        body["capabilities"] = json!({"hostTimeout": HumanDuration(ms)});
+        body["capabilities"]["hostTimeout"] = json!(HumanDuration(ms));
     }
     if registers {
         client

@@ -98,6 +98,7 @@ impl Connection {
             token: token.unwrap_or_default(),
             attempt: command.attempts,
             deadline: Some(command.action.timeout_ms()),
+            sender: command.custom().map(|custom| custom.sender.clone()),
         };
         self.send(&ServerFrame::Command(frame), wall);
     }

@@ -33,6 +33,10 @@ pub(in crate::gateway) struct ConnectionParams {
 
 /// Action for `socket` to execute.
 #[derive(Debug)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "effects are executed at once, and reports are the most frequent"
+)]
 pub(in crate::gateway) enum Effect {
     /// Propose `AgentConnected`, then call [`Connection::on_join_result`](super::Connection::on_join_result).
     Join(JoinRequest),

@@ -10,6 +10,7 @@ use regent_state::operation::{
     CommandReport, OutcomeDetails, ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState,
 };
 use regent_state::{Operation, Outcome, Rejection, State, limits, record};
+use regent_types::command::{MAX_JSON_DEPTH, check_result, is_shallow};
 use regent_types::frame::{
     AgentFrame, Complete, Exit, FailedFrame, Heartbeat, HomeSize, Homes, Progress, ServerFrame,
     SessionReport, Software,
@@ -19,7 +20,6 @@ use regent_types::{CommandId, Epoch, FencingToken, Time};
 use serde_json::Value;
 
 use super::{CLOSE_TRY_LATER, Connection, ConnectionPhase, Effect};
-use crate::api::validate::{MAX_JSON_DEPTH, is_shallow};
 use crate::gateway::report_queues::ReportSubject;
 
 /// Maximum stored length of a progress message, in characters.
@@ -129,6 +129,18 @@ impl Connection {
         epoch: Epoch,
         state: &State,
     ) {
+        // The sender of a custom action needs the whole result. A session does not.
+        let is_custom = state
+            .command(&complete.command_id)
+            .is_some_and(|command| command.custom().is_some());
+        if is_custom && let Err(error) = check_result(&complete.result) {
+            return self.on_failed(
+                FailedFrame::permanent(complete.command_id, complete.run, error),
+                epoch,
+                state,
+            );
+        }
+
         let (subject, report) = self.command_report(complete.command_id, complete.run, epoch, state);
         let result = &complete.result;
         let in_result = result.get("metadata").filter(|metadata| metadata.is_object());

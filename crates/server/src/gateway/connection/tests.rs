@@ -74,8 +74,15 @@ impl World {
             labels: std::collections::BTreeMap::new(),
             allowed_users: None,
             allowed_groups: None,
+            senders: None,
             metadata: "{}".to_owned(),
-            capabilities: Capabilities::default(),
+            capabilities: Capabilities {
+                runs: vec![
+                    regent_state::record::TemplateKind::Command,
+                    regent_state::record::TemplateKind::Image,
+                ],
+                ..Capabilities::default()
+            },
         };
         self.propose_as_admin(Operation::RegisterAgent(register)).unwrap();
     }
@@ -359,7 +366,7 @@ fn too_long_runtime_id_is_rejected() {
 
 /// One deeply nested result made every list of commands unreadable.
 #[test]
-fn deeply_nested_result_is_replaced_by_a_note() {
+fn deeply_nested_result_fails_its_custom_action() {
     let mut world = World::new();
     let mut connection = world.joined();
     world.queue("c1");
@@ -378,10 +385,10 @@ fn deeply_nested_result_is_replaced_by_a_note() {
         .command(&CommandId::new("c1").unwrap())
         .unwrap()
         .clone();
-    let regent_state::record::CommandState::Completed { result, .. } = &command.state else {
+    let regent_state::record::CommandState::Failed { error, .. } = &command.state else {
         panic!("{:?}", command.state)
     };
-    assert!(result.contains("omitted"), "{result}");
+    assert!(error.contains("levels of nesting"), "{error}");
 }
 
 #[test]

@@ -371,7 +371,7 @@ impl Fleet {
             ["agent", "other", "session", "starting"].map(|noun| format!("{noun}{number}"));
         let register = async |id: &str| {
             let api = new_token(node, id).await;
-            let body = json!({ "agentId": id, "region": id, "capabilities": { "savesOn": id } });
+            let body = json!({ "agentId": id, "region": id, "capabilities": { "savesOn": id, "runs": ["command"] } });
             api.post("agents/register", body).await.is(201);
             api
         };

@@ -85,6 +85,7 @@ POST /sessions/$shared/share | shared | {"group":"a"}
 GET /agents | | | shows $agent
 POST /agents/register | | {"agentId":"$agent"}
 POST /agents/register | `allowedUsers` | {"agentId":"$agent","allowedUsers":[]}
+POST /agents/register | `senders` | {"agentId":"$agent","senders":{}}
 GET /agents/connect?agent_id=$agent | | | ends
 GET /agents/streams/1-00000000000000000000000000000000?agent_id=$agent | | | 404
 GET /agents/$agent
@@ -94,6 +95,8 @@ POST /agents/$agent/uncordon
 POST /agents/$agent/lost
 POST /agents/$agent/token
 POST /agents/$agent/commands | | {"action":"ping"}
+POST /agents/$served/commands | the owner is a sender | {"action":"ping"}
+POST /agents/$served/commands | as before, with an action of sessions | {"action":"stop_session","sessionId":"$session"}
 GET /agents/$agent/homes | needs the key of the connection
 POST /agents/$agent/homes/jobs | needs the key of the connection | {"homeId":1,"periodic":false}
 POST /agents/$agent/homes/reports | needs the key of the connection | {"homeId":1,"ticket":1,"storedBytes":0,"result":"missing"}
@@ -104,6 +107,9 @@ GET /commands?session=$session | | | shows $command
 GET /commands/$command
 POST /commands/$command/cancel
 POST /commands/$command/retry
+GET /commands/$sent | sent by the owner
+POST /commands/$sent/cancel | sent by the owner
+POST /commands/$sent/retry | sent by the owner
 GET /leases | | | shows $lease
 GET /leases/$lease
 GET /leases/$lease/watch
@@ -360,6 +366,14 @@ impl Records {
         }
         node.delete(&format!("/api/v1/sessions/{ended}")).await.is(202);
         let commands = node.get(&format!("/api/v1/commands?session={session}")).await;
+        let served = format!("served{number}");
+        post(
+            "/agents/register",
+            json!({ "agentId": served, "senders": { "users": [user] } }),
+        )
+        .await;
+        let send = format!("/api/v1/agents/{served}/commands");
+        let sent = owner.post(&send, json!({ "action": "ping" })).await.is(202);
         let acquire = format!("/api/v1/leases/{lease}/acquire");
         let request = json!({ "holder": "a", "ttlMs": 3_600_000 });
         let grant = owner.post(&acquire, request).await.is(200);
@@ -404,6 +418,8 @@ impl Records {
             ("$token", text(&token["id"])),
             ("$key", text(&key["id"])),
             ("$command", text(&commands.body["commands"][0]["commandId"])),
+            ("$served", served),
+            ("$sent", text(&sent.body["commandId"])),
             ("$fencing", grant.body["token"].to_string()),
             ("$provider", provider),
             ("$jwt", jwt),

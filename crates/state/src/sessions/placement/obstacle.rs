@@ -34,6 +34,7 @@ pub(super) enum Obstacle<'a> {
     },
     Folder(&'a str),
     Software(&'a str),
+    RunsNoSessions,
     NeedsContainer,
     NeedsDocker,
     NeedsImage,
@@ -97,6 +98,7 @@ impl fmt::Display for Obstacle<'_> {
             Self::Software(name) => {
                 write!(f, "{name} is not installed; for a shipped template, run `sudo regent template install TEMPLATE` there")
             }
+            Self::RunsNoSessions => f.write_str("it runs no sessions (its registration has no `capabilities.runs`)"),
             Self::NeedsContainer => f.write_str("`volumeMounts` need an agent with containers; sandboxes take `folders`"),
             Self::NeedsDocker => f.write_str("`hostPath` needs an agent for Docker; other agents take `folders`"),
             Self::Gpu { max: 0, .. } => f.write_str("it has no GPUs for sessions"),
@@ -161,6 +163,9 @@ pub(super) fn unsuitability<'a>(
 
 /// Returns why the agent cannot run the template.
 pub(super) fn incompatibility(agent: &Agent, needs: Needs) -> Option<Obstacle<'static>> {
+    if !agent.runs_sessions() {
+        return Some(Obstacle::RunsNoSessions);
+    }
     let isolation = agent.capabilities.isolation;
     if needs.no_network && matches!(isolation, None | Some(Isolation::None)) {
         return Some(Obstacle::CannotEnforce("network: none"));
@@ -188,7 +193,9 @@ pub(super) fn incompatibility(agent: &Agent, needs: Needs) -> Option<Obstacle<'s
         TemplateKind::Image | TemplateKind::Pod => needs.has_image,
         TemplateKind::Regent => needs.is_regent,
     };
-    if agent.capabilities.runs.as_ref()?.iter().any(can_start) {
+    let runs = &agent.capabilities.runs;
+    // An agent of `StreamSpace` names no kinds, and gets all.
+    if runs.is_empty() || runs.iter().any(can_start) {
         None
     } else if needs.has_command {
         Some(Obstacle::NeedsImage)

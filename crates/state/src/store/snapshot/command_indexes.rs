@@ -42,6 +42,7 @@ impl CommandIndexBuilder {
             self.by_session
                 .push((rank, (name.clone(), command.seq), command.id.clone()));
         }
+        index.add_to_sender(command);
         match command.state.ended_at() {
             Some(at) => self.ended.push((at, command.id.clone())),
             None => index.add_open_command(command),

@@ -366,7 +366,7 @@ fn obey(world: &mut World, id: &AgentId) -> String {
             Payload::CreateHome(id) => format!(", creates home {id}"),
             Payload::UseHome(id) => format!(", uses home {id}"),
             Payload::RemoveHome(id) => format!(", deletes home {id}"),
-            Payload::None | Payload::Json(_) => String::new(),
+            Payload::None | Payload::Custom(_) => String::new(),
         };
         let session = command.session.as_ref().map_or("-", |name| name.as_str());
         writeln!(
@@ -763,7 +763,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             false,
         ),
         "agent" => {
-            let op = RegisterAgent {
+            let mut op = RegisterAgent {
                 id: agent(step.arg(0)),
                 platform: step.raw("platform").unwrap_or("process").to_owned(),
                 region: step.raw("region").unwrap_or_default().to_owned(),
@@ -771,12 +771,17 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 labels: labels(step.raw("labels")),
                 allowed_users: users(step),
                 allowed_groups: groups(step),
+                senders: step
+                    .raw("senders")
+                    .map(|names| Audience::new(names.split_terminator(',').map(user), [])),
                 metadata: "{}".to_owned(),
                 capabilities: Capabilities {
                     machine: step.raw("machine").map(str::to_owned),
                     runs: step
-                        .raw("runs")
-                        .map(|runs| runs.split(',').map(template_kind).collect()),
+                        .text("runs", "")
+                        .split_terminator(',')
+                        .map(template_kind)
+                        .collect(),
                     host_timeout: step.number("host-timeout"),
                     shared_storage: step.raw("storage").map(str::to_owned),
                     isolation: step.flag("containers").then_some(Isolation::Container),
@@ -787,6 +792,12 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                         .collect(),
                 },
             };
+            // An operator who names no capabilities leaves them as they are.
+            let is_update = state.agent(&op.id).is_some()
+                && step.raw("as").is_none_or(|caller| !caller.starts_with("agent-"));
+            if step.raw("runs").is_none() && !(is_update && op.capabilities == Capabilities::default()) {
+                op.capabilities.runs = vec![TemplateKind::Command, TemplateKind::Image];
+            }
             (Operation::RegisterAgent(op), false)
         }
         "delete-agent" => (

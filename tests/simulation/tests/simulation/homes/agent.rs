@@ -48,8 +48,15 @@ impl Agent {
             labels: Labels::new(),
             allowed_users: None,
             allowed_groups: None,
+            senders: None,
             metadata: String::new(),
-            capabilities: Capabilities::default(),
+            capabilities: Capabilities {
+                runs: vec![
+                    regent_state::record::TemplateKind::Command,
+                    regent_state::record::TemplateKind::Image,
+                ],
+                ..Capabilities::default()
+            },
         };
         cluster.apply(Operation::RegisterAgent(registration)).unwrap();
         let mut agent = Self {
@@ -181,6 +188,7 @@ impl Agent {
                     token,
                     attempt,
                     deadline: None,
+                    sender: None,
                 };
                 self.controller.frame(0, ServerFrame::Command(frame));
             }
