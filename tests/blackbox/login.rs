@@ -7,9 +7,10 @@ use std::process::{Command, Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::{get, post};
-use axum::{Json, Router};
+use regent_harness::Json;
 use regent_harness::tls::{Cluster, text};
 use regent_harness::wire::PASSWORD;
 use regent_harness::{Dev, regent_command};

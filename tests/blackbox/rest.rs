@@ -20,6 +20,30 @@ async fn all_nodes_serve_the_same_api() {
     events(&dev).await;
 }
 
+/// Regression: with the feature `raw_value` of `serde_json`, such a body overflowed the stack of a node, without any token.
+#[tokio::test]
+async fn json_inside_of_a_string_is_not_parsed() {
+    let mut nested = String::from("1");
+    for _ in 0..150 {
+        let text = nested.replace('\\', r"\u005c").replace('"', r"\u0022");
+        let (open, close) = ("[".repeat(120), "]".repeat(120));
+        nested = format!(r#"{open}{{"$serde_json::private::RawValue":"{text}"}}{close}"#);
+    }
+    let dev = Dev::single();
+    let api = dev.api(0);
+    let request = api.request(Method::POST, "agents/dev/commands");
+    let request = request.header("content-type", "application/json");
+    let body = format!(r#"{{"action":"a","payload":{nested}}}"#);
+    api.send(request.body(body)).await.problem(400, "invalid_request");
+
+    let payload = json!({ "$serde_json::private::RawValue": "x", "n": 985.690_694_632_869_5 });
+    let sent = api.post(
+        "agents/dev/commands",
+        json!({ "action": "a", "payload": payload }),
+    );
+    assert_eq!(sent.await.ok(202)["payload"], payload);
+}
+
 /// A token that was revoked through one node is rejected by all nodes immediately.
 async fn revoked_tokens(dev: &Dev) {
     dev.api(0).user("anna", "user").await;

@@ -135,7 +135,7 @@ async fn register(State(state): State<GatewayState>, headers: HeaderMap, body: S
         "scheduling": "eligible", "capacity": body["capacity"], "allocated": { "sessions": 0, "cpu": "0", "memory": "0" },
         "activeSessions": 0, "labels": {}, "metadata": {}, "replicas": []
     });
-    (StatusCode::CREATED, axum::Json(agent)).into_response()
+    (StatusCode::CREATED, regent_harness::Json(agent)).into_response()
 }
 
 async fn connect(
@@ -150,14 +150,14 @@ async fn connect(
     if state.is_deleted.load(Ordering::SeqCst) {
         let problem =
             regent_types::Problem::new(regent_types::Code::Gone, "deleted").with("lastToken", LAST_TOKEN);
-        return (StatusCode::GONE, axum::Json(problem)).into_response();
+        return (StatusCode::GONE, regent_harness::Json(problem)).into_response();
     }
     upgrade.on_upgrade(move |socket| forward_messages(socket, state, query.unwrap_or_default()))
 }
 
 fn refused() -> Response {
     let problem = regent_types::Problem::new(regent_types::Code::Unauthenticated, "unknown token");
-    (StatusCode::UNAUTHORIZED, axum::Json(problem)).into_response()
+    (StatusCode::UNAUTHORIZED, regent_harness::Json(problem)).into_response()
 }
 
 async fn forward_messages(mut socket: WebSocket, state: GatewayState, query: String) {
@@ -207,6 +207,7 @@ impl Link {
             token: FencingToken(token),
             attempt: 1,
             deadline: None,
+            sender: None,
         };
         self.send_text(&ServerFrame::Command(frame).to_text(None));
     }

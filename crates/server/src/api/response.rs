@@ -23,6 +23,13 @@ pub(crate) fn stream(response: &mut Response, revision: Revision) {
 
 /// Creates a JSON response.
 pub(crate) fn json<T: Serialize>(status: StatusCode, revision: Revision, body: &T) -> Response {
+    let mut response = json_without_revision(status, body);
+    set_index(&mut response, revision);
+    response
+}
+
+/// Creates a JSON response that does not describe the replicated state.
+pub(crate) fn json_without_revision<T: Serialize>(status: StatusCode, body: &T) -> Response {
     let mut text = Vec::with_capacity(INITIAL_CAPACITY);
     if let Err(error) = serde_json::to_writer(&mut text, body) {
         tracing::error!(%error, "failed to serialize a response");
@@ -33,7 +40,6 @@ pub(crate) fn json<T: Serialize>(status: StatusCode, revision: Revision, body: &
     response
         .headers_mut()
         .insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    set_index(&mut response, revision);
     response
 }
 

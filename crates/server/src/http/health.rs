@@ -1,14 +1,14 @@
 //! Serves health checks and the version, outside `/api/v1`.
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use regent_state::supported_level;
 use regent_types::cluster::{Severity, Version};
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::api::response::json_without_revision;
 use crate::app::AppState;
 use crate::leader::node_info;
 
@@ -61,21 +61,11 @@ pub(super) async fn livez() -> &'static str {
     responses((status = 200, description = "The node is ready", body = Readiness),
         (status = 503, description = "The node is not ready", body = Readiness)))]
 pub(super) async fn readyz(State(app): State<AppState>) -> Response {
-    match app.readiness().prove().await {
-        Ok(()) => Json(Readiness {
-            status: "ready",
-            reasons: Vec::new(),
-        })
-        .into_response(),
-        Err(reasons) => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            Json(Readiness {
-                status: "not_ready",
-                reasons,
-            }),
-        )
-            .into_response(),
-    }
+    let (code, status, reasons) = match app.readiness().prove().await {
+        Ok(()) => (StatusCode::OK, "ready", Vec::new()),
+        Err(reasons) => (StatusCode::SERVICE_UNAVAILABLE, "not_ready", reasons),
+    };
+    json_without_revision(code, &Readiness { status, reasons })
 }
 
 /// Get the health summary
@@ -129,7 +119,7 @@ pub(super) async fn health(State(app): State<AppState>) -> Response {
         reasons,
         version: env!("CARGO_PKG_VERSION"),
     };
-    (code, Json(body)).into_response()
+    json_without_revision(code, &body)
 }
 
 /// Get the version
@@ -138,11 +128,12 @@ pub(super) async fn health(State(app): State<AppState>) -> Response {
 #[utoipa::path(get, path = "/version", tag = "health", operation_id = "getVersion",
     security(()),
     responses((status = 200, description = "The version", body = Version)))]
-pub(super) async fn version(State(app): State<AppState>) -> Json<Version> {
-    Json(Version {
+pub(super) async fn version(State(app): State<AppState>) -> Response {
+    let version = Version {
         version: node_info::version(),
         protocol: regent_types::frame::PROTOCOL,
         feature_level: supported_level(),
         cluster_id: app.node().cluster_id(),
-    })
+    };
+    json_without_revision(StatusCode::OK, &version)
 }

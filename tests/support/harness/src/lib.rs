@@ -24,6 +24,7 @@ pub mod copies;
 mod dev;
 pub mod disk;
 pub mod docker;
+mod json;
 pub mod network;
 mod process;
 pub mod sessions;
@@ -43,6 +44,7 @@ pub use dev::{
     AgentEntry, Dev, DevFile, NodeEntry, create_shared_file, free_address, new_session, problems, restrict,
     session_state,
 };
+pub use json::Json;
 pub use process::{end_processes_mentioning, is_alive, lifeline, processes_mentioning, send};
 pub use tools::{require_namespaces, require_programs, require_sandbox};
 pub use wait::{WAIT_TIMEOUT, eventually, eventually_matches, eventually_or, until};

@@ -10,7 +10,6 @@
 //! The viewer has the origin of the session, so the program can change it. It has no secret and no right that the program's pages
 //! lack.
 
-use axum::Json;
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{Html, IntoResponse as _, Response};
@@ -22,6 +21,7 @@ use serde::Serialize;
 use super::grant::take_cookies;
 use super::navigation::{is_navigation, is_outermost};
 use crate::api::error::{Result, not_serving};
+use crate::api::response::json_without_revision;
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::clients::Activity;
@@ -180,5 +180,9 @@ pub(super) async fn status(
             detail: describe_for(app, caller, session),
         }
     };
-    Ok(([(header::CACHE_CONTROL, "no-store")], Json(status)).into_response())
+    Ok((
+        [(header::CACHE_CONTROL, "no-store")],
+        json_without_revision(StatusCode::OK, &status),
+    )
+        .into_response())
 }

@@ -10,6 +10,7 @@ use axum::routing::{get, post};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use parking_lot::Mutex;
+use regent_harness::Json;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING as P256, EcdsaKeyPair, KeyPair as _};
 use serde_json::{Value, json};
@@ -191,45 +192,38 @@ pub(crate) fn changed(mut object: Value, changes: Value) -> Value {
     object
 }
 
-async fn discovery(State(shared): State<Shared>) -> axum::Json<Value> {
-    axum::Json(shared.lock().discovery.clone())
+async fn discovery(State(shared): State<Shared>) -> Json<Value> {
+    Json(shared.lock().discovery.clone())
 }
 
-async fn device(State(shared): State<Shared>, form: String) -> (StatusCode, axum::Json<Value>) {
+async fn device(State(shared): State<Shared>, form: String) -> (StatusCode, Json<Value>) {
     let form: BTreeMap<String, String> = serde_urlencoded::from_str(&form).unwrap();
     let mut behaviour = shared.lock();
     behaviour.device_scopes.push(form["scope"].clone());
     if form["scope"].contains("offline_access") {
-        return (
-            StatusCode::BAD_REQUEST,
-            axum::Json(json!({ "error": "invalid_scope" })),
-        );
+        return (StatusCode::BAD_REQUEST, Json(json!({ "error": "invalid_scope" })));
     }
-    (StatusCode::OK, axum::Json(behaviour.codes.clone()))
+    (StatusCode::OK, Json(behaviour.codes.clone()))
 }
 
-async fn userinfo(State(shared): State<Shared>, headers: HeaderMap) -> axum::Json<Value> {
+async fn userinfo(State(shared): State<Shared>, headers: HeaderMap) -> Json<Value> {
     assert_eq!(headers["authorization"], "Bearer access");
-    axum::Json(shared.lock().userinfo.clone())
+    Json(shared.lock().userinfo.clone())
 }
 
-async fn keys(State(shared): State<Shared>) -> Result<axum::Json<Value>, StatusCode> {
+async fn keys(State(shared): State<Shared>) -> Result<Json<Value>, StatusCode> {
     let mut behaviour = shared.lock();
     behaviour.key_fetches += 1;
     if behaviour.is_down {
         return Err(StatusCode::SERVICE_UNAVAILABLE);
     }
     let symmetric = json!({ "kty": "oct", "k": base64(behaviour.key.public()) });
-    Ok(axum::Json(
+    Ok(Json(
         json!({ "keys": [{ "kty": "new" }, symmetric, behaviour.key.jwk()] }),
     ))
 }
 
-async fn token(
-    State(shared): State<Shared>,
-    headers: HeaderMap,
-    form: String,
-) -> (StatusCode, axum::Json<Value>) {
+async fn token(State(shared): State<Shared>, headers: HeaderMap, form: String) -> (StatusCode, Json<Value>) {
     let mut behaviour = shared.lock();
     behaviour.redeemed = serde_urlencoded::from_str(&form).unwrap();
     let header = headers
@@ -244,7 +238,7 @@ async fn token(
         if sent("authorization") != basic || sent("client_id").as_deref() != secret.is_none().then_some(id) {
             let error =
                 json!({ "error": "invalid_client", "error_description": "the secret hunter2 has expired" });
-            return (StatusCode::UNAUTHORIZED, axum::Json(error));
+            return (StatusCode::UNAUTHORIZED, Json(error));
         }
     }
     let is_error = behaviour.answer["error"].is_string();
@@ -253,5 +247,5 @@ async fn token(
     } else {
         StatusCode::OK
     };
-    (status, axum::Json(behaviour.answer.clone()))
+    (status, Json(behaviour.answer.clone()))
 }
