@@ -7,7 +7,7 @@ use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcomm
 use crate::global_options::{GlobalOptions, hide_ignored};
 use crate::linux_only::LinuxOnly;
 use crate::output::Format;
-use crate::{commands, manual};
+use crate::{commands, help, manual};
 
 const HELP: &str = "\
 Environment variables:
@@ -36,7 +36,7 @@ pub fn tree() -> clap::Command {
 
 /// Parses the command line of this process.
 pub(crate) fn parse(tree: clap::Command) -> Result<(ArgMatches, GlobalOptions), clap::Error> {
-    let matches = without_empty_variables(hide_ignored(tree)).try_get_matches()?;
+    let matches = without_empty_variables(help::with_groups(hide_ignored(tree))).try_get_matches()?;
     let mut global = GlobalOptions::from_arg_matches(&matches)?;
     // A shell evaluates their output, and would run the texts of a document as commands.
     let is_for_shell = matches!(
@@ -90,7 +90,7 @@ pub(crate) enum Command {
     /// Manage templates, which define what a session runs.
     #[command(subcommand, alias = "templates")]
     Template(commands::template::Command),
-    /// Inspect, cancel and retry commands sent to agents.
+    /// Send commands to agents, and inspect, cancel or retry them.
     #[command(subcommand, alias = "commands")]
     Command(commands::command::Command),
     /// Acquire and manage leases, which are locks that expire.

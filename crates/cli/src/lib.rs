@@ -12,6 +12,7 @@ pub mod commands;
 mod contexts;
 mod files;
 pub mod global_options;
+mod help;
 pub mod input;
 pub mod join_token;
 mod linux_only;
