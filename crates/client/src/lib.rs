@@ -1,9 +1,10 @@
 //! Client library for the REST API of a Regent cluster.
 //!
 //! Regent is a highly available control plane: it runs sessions through agents and grants leases. This crate contains
-//! two main types:
+//! three main types:
 //!
 //! - [`Client`] calls the REST API: sessions, agents, commands, leases, templates, users and events.
+//! - [`CustomAgent`] executes commands with your own handlers, on the one replica that leads.
 //! - [`LeaderElector`] elects one leader among several copies of a program, by means of a lease.
 //!
 //! # Examples
@@ -71,6 +72,7 @@ pub mod clock;
 mod cluster;
 mod commands;
 mod connect;
+pub mod custom_agent;
 pub mod elector;
 pub mod error;
 mod event_stream;
@@ -102,6 +104,7 @@ mod websocket;
 pub use client::{Client, Consistency};
 pub use commands::CommandFilter;
 pub use connect::{parse_server, proxy_settings};
+pub use custom_agent::{CustomAgent, HandlerError, ReceivedCommand};
 pub use elector::{LeaderElector, Leadership, LeadershipStatus, LossReason};
 pub use error::Error;
 pub use events::EventFilter;

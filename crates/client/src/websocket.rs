@@ -25,7 +25,7 @@ use crate::Client;
 use crate::connect::parse_server;
 
 /// Timeout for opening a WebSocket to one node.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Part of [`OPEN_TIMEOUT`] for the TCP connection, shared by all addresses of the node.
 const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -85,7 +85,7 @@ impl Client {
             .await
     }
 
-    /// Like [`Client::open_websocket`], for requests that the node answers late.
+    /// Like [`Client::open_websocket`], with another timeout.
     pub(crate) async fn open_websocket_within(
         &self,
         server: &str,
