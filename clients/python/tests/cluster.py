@@ -61,12 +61,25 @@ class Cluster:
     def cli(self, *args: str, stdin: str = "") -> str:
         return subprocess.check_output([REGENT, *args], env=self.env, input=stdin, text=True)
 
+    def agent_token(self, agent: str) -> str:
+        self.cli("agent", "register", agent)
+        return self.cli("agent", "token", agent).strip()
+
     def template(self, name: str, **spec: object) -> None:
         self.cli("template", "apply", "-f", "-", stdin=json.dumps({"metadata": {"name": name}, "spec": spec}))
 
 
-def examples(language: str) -> list[str]:
-    return re.findall(rf"(?s)```{language}\n(.*?)```", (ROOT / "clients/python/README.md").read_text())
+def examples(language: str, document: str = "clients/python/README.md") -> list[str]:
+    return re.findall(rf"(?s)```{language}\n(.*?)```", (ROOT / document).read_text())
+
+
+@contextlib.contextmanager
+def start_dev(folder: Path) -> Iterator[Cluster]:
+    with running(REGENT, "dev", "--data", folder, "--http-port", "0", stdout=subprocess.PIPE) as dev:
+        assert dev.stdout
+        urls = next(line for line in dev.stdout if line.startswith("export REGENT_URL=")).partition("=")[2].strip()
+        described = json.loads((folder / "dev.json").read_text())
+        yield Cluster(urls.split(","), described["admin_token"], described["nodes"])
 
 
 @contextlib.contextmanager
@@ -74,19 +87,13 @@ def start_cluster() -> Iterator[Cluster]:
     with contextlib.ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         folder.chmod(0o755)
-        dev = stack.enter_context(
-            running(REGENT, "dev", "--data", folder / "dev", "--http-port", "0", stdout=subprocess.PIPE)
-        )
-        assert dev.stdout
-        urls = next(line for line in dev.stdout if line.startswith("export REGENT_URL=")).partition("=")[2].strip()
-        described = json.loads((folder / "dev/dev.json").read_text())
-        cluster = Cluster(urls.split(","), described["admin_token"], described["nodes"])
+        cluster = stack.enter_context(start_dev(folder / "dev"))
+        urls = ",".join(cluster.urls)
         cluster.cli("agent", "cordon", "dev")
-        cluster.cli("agent", "register", "sandbox")
         token = folder / "secret/token"
         token.parent.mkdir()
         token.touch(0o600)
-        token.write_text(cluster.cli("agent", "token", "sandbox"))
+        token.write_text(cluster.agent_token("sandbox"))
         agent = [REGENT, "agent", "run", "--agent-id", "sandbox", "--servers", urls, "--token-file", str(token)]
         agent += ["--isolation", "sandbox", "--process-share", sys.prefix, "--cpu", "1000", "--memory", "1000Gi"]
         process = stack.enter_context(

@@ -1,10 +1,13 @@
-"""Client of Regent: leader election, and sessions with their programs, files, logs and ports."""
+"""Client of Regent: leader election, agents of your own, and sessions with their programs, files, logs and ports."""
 
 from . import errors, records
-from ._blocking import Client, Connection, Homes, Job, Leadership, Process, Session, Sessions
+from ._agent import AsyncAgent
+from ._blocking import Agent, Client, Command, Commands, Connection, Homes, Job, Leadership, Process, Session, Sessions
 from ._client import AsyncClient
+from ._commands import AsyncCommands
 from ._events import Event
 from ._files import FileInfo
+from ._handlers import AsyncCommand
 from ._homes import AsyncHomes
 from ._jobs import AsyncJob
 from ._leadership import AsyncLeadership
@@ -14,8 +17,12 @@ from ._sessions import AsyncSession, AsyncSessions
 from .errors import ApiError, RegentError
 
 __all__ = [
+    "Agent",
     "ApiError",
+    "AsyncAgent",
     "AsyncClient",
+    "AsyncCommand",
+    "AsyncCommands",
     "AsyncConnection",
     "AsyncHomes",
     "AsyncJob",
@@ -24,6 +31,8 @@ __all__ = [
     "AsyncSession",
     "AsyncSessions",
     "Client",
+    "Command",
+    "Commands",
     "Connection",
     "Event",
     "ExecResult",

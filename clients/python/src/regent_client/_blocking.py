@@ -6,17 +6,22 @@ that of a notebook.
 
 import asyncio
 import atexit
+import concurrent.futures
 import contextlib
 import functools
+import inspect
 import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Concatenate, Generic, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
 
+from ._agent import AsyncAgent
 from ._client import AsyncClient
+from ._commands import AsyncCommands
 from ._config import StrPath
 from ._events import Event
+from ._handlers import AsyncCommand
 from ._homes import AsyncHomes
 from ._jobs import AsyncJob
 from ._leadership import AsyncLeadership
@@ -34,6 +39,7 @@ A = TypeVar("A")
 R = TypeVar("R")
 S = TypeVar("S")
 P = ParamSpec("P")
+H = TypeVar("H", bound=Callable[["Command"], Any])
 
 # By process id, because a forked child has no threads.
 _loops: dict[int, asyncio.AbstractEventLoop] = {}
@@ -130,6 +136,68 @@ class Leadership(_Wrapper[AsyncLeadership]):
 
     is_valid = _converting(AsyncLeadership.is_valid, bool)
     wait_invalid = _call(AsyncLeadership.wait_invalid)
+
+
+class Command(_Wrapper[AsyncCommand]):
+    """A command as its handler gets it. `AsyncCommand` explains the attributes."""
+
+    def __init__(self, inner: AsyncCommand) -> None:
+        super().__init__(inner)
+        self.id, self.payload, self.sender, self.token = inner.id, inner.payload, inner.sender, inner.token
+
+    is_valid = _converting(AsyncCommand.is_valid, bool)
+    wait_invalid = _call(AsyncCommand.wait_invalid)
+
+
+class Agent(_Wrapper[AsyncAgent]):
+    """Counterpart of `AsyncAgent` whose handlers are plain functions. A command can run more than once."""
+
+    def on(self, action: str) -> Callable[[H], H]:
+        """Decorates the handler of an action. It runs in a thread of its own, and may take five minutes.
+
+        It returns the result: up to 64 KiB of JSON. An exception, or any other result, fails only this command.
+        """
+
+        def register(handler: H) -> H:
+            if inspect.iscoroutinefunction(handler):
+                raise TypeError("a handler with `async def` needs an agent of AsyncClient")
+
+            @self._inner.on(action)
+            async def call(command: AsyncCommand) -> Any:
+                return await _in_thread(lambda: handler(Command(command)))
+
+            return handler
+
+        return register
+
+    def run(self) -> NoReturn:
+        """Executes commands whenever this replica leads. Raises only what retries cannot solve."""
+        _run(self._inner.run())
+
+
+def _in_thread(function: Callable[[], R]) -> Awaitable[R]:
+    """Unlike `asyncio.to_thread`, it has no limit that handlers of former terms could use up, and delays no exit."""
+    future: concurrent.futures.Future[R] = concurrent.futures.Future()
+
+    def call() -> None:
+        try:
+            future.set_result(function())
+        except StopIteration as error:  # which no future of asyncio accepts
+            future.set_exception(RuntimeError(repr(error)))
+        except BaseException as error:
+            future.set_exception(error)
+
+    future.set_running_or_notify_cancel()
+    threading.Thread(target=call, name="regent-handler", daemon=True).start()
+    return asyncio.wrap_future(future)
+
+
+class Commands(_Wrapper[AsyncCommands]):
+    send = _call(AsyncCommands.send)
+    create = _call(AsyncCommands.create)
+    wait = _call(AsyncCommands.wait)
+    get = _call(AsyncCommands.get)
+    cancel = _call(AsyncCommands.cancel)
 
 
 class Process(_Wrapper[AsyncProcess]):
@@ -283,6 +351,7 @@ class Client(_Wrapper[AsyncClient]):
         )
         self.sessions = Sessions(self._inner.sessions)
         self.homes = Homes(self._inner.homes)
+        self.commands = Commands(self._inner.commands)
 
     def __enter__(self) -> Self:
         return self
@@ -292,5 +361,6 @@ class Client(_Wrapper[AsyncClient]):
 
     close = _call(AsyncClient.close)
     lead = _context(AsyncClient.lead, Leadership)
+    agent = _converting(AsyncClient.agent, Agent)
     events = _context(AsyncClient.events, _events)
     request = _call(AsyncClient.request)

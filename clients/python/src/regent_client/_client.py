@@ -8,6 +8,8 @@ from typing import Any, Self
 from urllib.parse import quote
 
 from . import _config, _events, _leadership
+from ._agent import AsyncAgent
+from ._commands import AsyncCommands
 from ._config import StrPath
 from ._events import Event
 from ._homes import AsyncHomes
@@ -38,6 +40,7 @@ class AsyncClient:
         self._transport = Transport(config, timeout)
         self.sessions = AsyncSessions(self._transport)
         self.homes = AsyncHomes(self._transport)
+        self.commands = AsyncCommands(self._transport)
 
     async def __aenter__(self) -> Self:
         return self
@@ -58,6 +61,13 @@ class AsyncClient:
         interrupted when the lease is lost: check `is_valid` before each action.
         """
         return _leadership.lead(self._transport, name, holder or f"{socket.gethostname()}/{os.getpid()}", ttl, timeout)
+
+    def agent(self, agent_id: str, *, ttl: float = 5) -> AsyncAgent:
+        """Returns an agent without handlers. The client needs the agent's token.
+
+        After a failure of the leading replica, commands wait for `ttl` seconds: 1 to 3600.
+        """
+        return AsyncAgent(self._transport, agent_id, ttl)
 
     def events(self, *kinds: str, after: str | None = None) -> AbstractAsyncContextManager[AsyncIterator[Event]]:
         """Subscribes to events, such as `session` or `session.failed`: new ones, or those after an id or `oldest`."""

@@ -121,17 +121,20 @@ class Transport:
         return await self.retry(lambda node: self.open(node, "GET", target, OPEN_TIMEOUT, headers or {}), "read")
 
     async def websocket(self, target: str, kind: Literal["read", "once"], silence: float | None) -> WebSocket:
-        async def connect(node: int) -> WebSocket:
-            async with self._exchange(node, OPEN_TIMEOUT):
-                websocket: WebSocket = await (await self._pool()).websockets.ws_connect(
-                    URL(self.urls[node] + target, encoded=True),
-                    headers=self._headers,
-                    timeout=aiohttp.ClientWSTimeout(ws_receive=silence, ws_close=None),
-                    **self._options[node],
-                )
-                return websocket
+        return await self.retry(lambda node: self.open_websocket(node, target, OPEN_TIMEOUT, silence), kind)
 
-        return await self.retry(connect, kind)
+    async def open_websocket(
+        self, node: int, target: str, timeout: float, silence: float | None, *, autoping: bool = True
+    ) -> WebSocket:
+        async with self._exchange(node, timeout):
+            websocket: WebSocket = await (await self._pool()).websockets.ws_connect(
+                URL(self.urls[node] + target, encoded=True),
+                headers=self._headers,
+                timeout=aiohttp.ClientWSTimeout(ws_receive=silence, ws_close=None),
+                autoping=autoping,
+                **self._options[node],
+            )
+            return websocket
 
     @contextlib.asynccontextmanager
     async def _exchange(self, node: int, timeout: float | None) -> AsyncGenerator[None, None]:

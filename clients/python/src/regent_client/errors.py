@@ -4,6 +4,8 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from .records import CommandRecord
+
 
 class RegentError(Exception):
     """Base of all exceptions of this package."""
@@ -42,6 +44,17 @@ class CommandFailed(RegentError):
 
     def __str__(self) -> str:
         return f"the command exited with code {self.exit_code}\n{(self.stderr or self.stdout)[-2000:]}".strip()
+
+
+class ActionFailed(RegentError):
+    """A command for an agent has failed, has expired or was cancelled. `record["error"]` has the reason."""
+
+    def __init__(self, record: CommandRecord) -> None:
+        super().__init__(record)
+        self.record = record
+
+    def __str__(self) -> str:
+        return self.record["error"] or f"the command is {self.record['status']}"
 
 
 class ApiError(RegentError):

@@ -1,4 +1,4 @@
-"""Types of the JSON of sessions and homes, for editors and type checkers.
+"""Types of the JSON of sessions, homes and commands, for editors and type checkers.
 
 The OpenAPI document explains the fields. Times are RFC 3339. A newer cluster can send further fields and states.
 """
@@ -118,3 +118,21 @@ class HomeRecord(TypedDict):
     saveLost: bool
     saveError: str | None
     transfer: str | None
+
+
+class CommandRecord(TypedDict):
+    commandId: str
+    agentId: str
+    sessionId: str | None
+    action: str
+    payload: Any
+    sender: str | None
+    status: str
+    error: str | None
+    attempts: int
+    run: int
+    createdAt: str
+    sentAt: str | None
+    acknowledgedAt: str | None
+    completedAt: str | None
+    result: Any

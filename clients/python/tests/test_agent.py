@@ -1,0 +1,164 @@
+"""Agents of one's own. agent_under_faults.py runs the second example of the guide."""
+
+import asyncio
+import contextlib
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cluster import PATIENCE, REGENT, Cluster, examples, proxy_to
+
+from regent_client import AsyncAgent, AsyncClient, AsyncCommand, Client, Command, errors
+
+GUIDE = "docs/build/agents.md"
+
+
+@contextlib.asynccontextmanager
+async def serving(agent: AsyncAgent) -> AsyncIterator[None]:
+    task = asyncio.create_task(agent.run())
+    try:
+        async with asyncio.timeout(PATIENCE):
+            yield
+    finally:
+        task.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await task
+
+
+class Speechless(BaseException):
+    def __str__(self) -> str:
+        raise RuntimeError
+
+
+def throw(exception: BaseException) -> None:
+    raise exception
+
+
+def nested(levels: int) -> Any:
+    return [nested(levels - 1)] if levels else 0
+
+
+def test_first_example_of_the_guide(cluster: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "greeter.py").write_text(examples("python", GUIDE)[0])
+    path = os.pathsep.join([str(Path(REGENT).parent), f"{sys.prefix}/bin", os.environ["PATH"]])
+    script = "trap 'kill $!' EXIT\n" + examples("sh", GUIDE)[0]
+    printed = subprocess.check_output(
+        ["bash", "-ec", script], cwd=tmp_path, env={**cluster.env, "PATH": path}, text=True, timeout=PATIENCE
+    )
+    assert printed.splitlines()[-1] == '"Hello, Ada"'
+
+
+async def test_bad_handler_fails_only_its_command(cluster: Cluster) -> None:
+    failures: dict[str, Callable[[], object]] = {
+        "ZeroDivisionError: division by zero": lambda: 1 / 0,
+        "SystemExit: 3": lambda: sys.exit(3),
+        "StopIteration": lambda: next(iter([])),
+        "the result has 2000002 bytes": lambda: "x" * 2_000_000,
+        "more than 100 levels": lambda: nested(200),
+        "not JSON serializable": lambda: {1, 2},
+        "not JSON compliant": lambda: float("nan"),
+        "surrogates not allowed": lambda: "\ud800",
+        "more than 64 bits": lambda: 10**30,
+        "KeyboardInterrupt": lambda: throw(KeyboardInterrupt()),
+        "GeneratorExit": lambda: throw(GeneratorExit()),
+        "Speechless": lambda: throw(Speechless()),
+    }
+    agent, threads = Client(cluster.urls, cluster.agent_token("clumsy")).agent("clumsy", ttl=60), set()
+
+    @agent.on("fail")
+    def fail(command: Command) -> object:
+        return failures[command.payload]()
+
+    @agent.on("echo")
+    def echo(command: Command) -> object:
+        threads.add(threading.current_thread())
+        return [command.id, command.sender, command.token, command.is_valid(), command.payload]
+
+    commands = AsyncClient(cluster.urls, cluster.token).commands
+    async with serving(agent._inner):
+        first = await commands.create("clumsy", "echo")
+        command_id, sender, token, is_valid, payload = await commands.wait(first)
+        assert (command_id, sender, is_valid, payload) == (first, "admin", True, {})
+        for message in failures:
+            with pytest.raises(errors.ActionFailed, match=message):
+                await commands.send("clumsy", "fail", message)
+        with pytest.raises(errors.ActionFailed, match="no action other; it has: echo, fail"):
+            await commands.send("clumsy", "other")
+        assert (await commands.send("clumsy", "echo", nested(99)))[2:] == [token, True, nested(99)]
+    assert threading.current_thread() not in threads
+
+
+async def test_slow_handler_keeps_the_lease_and_runs_once_across_connections(cluster: Cluster) -> None:
+    client, calls, may_end = AsyncClient(cluster.urls, cluster.token), asyncio.Queue[AsyncCommand](), asyncio.Event()
+    async with proxy_to(cluster.urls[0]) as proxy:
+        agent = AsyncClient([proxy.url, *cluster.urls], cluster.agent_token("slow")).agent("slow", ttl=8)
+
+        @agent.on("work")
+        async def work(command: AsyncCommand) -> int:
+            calls.put_nowait(command)
+            await may_end.wait()
+            return command.token
+
+        async with serving(agent):
+            result = asyncio.create_task(client.commands.send("slow", "work"))
+            command = await calls.get()
+            proxy.loses = "everything"
+            assert not await command.wait_invalid(10)
+            may_end.set()
+            assert await result == command.token and calls.empty()
+
+
+async def test_leader_that_is_cut_off_stops_before_its_command_runs_again(cluster: Cluster) -> None:
+    client, token = AsyncClient(cluster.urls, cluster.token), cluster.agent_token("cut")
+    calls = asyncio.Queue[AsyncCommand]()
+    async with proxy_to(cluster.urls[0]) as proxy:
+        first, second = AsyncClient(proxy.url, token).agent("cut"), AsyncClient(cluster.urls, token).agent("cut")
+
+        @first.on("work")
+        async def give_up(command: AsyncCommand) -> None:
+            calls.put_nowait(command)
+            await command.wait_invalid()
+            proxy.loses = ""
+            raise RuntimeError("this outcome must be discarded")
+
+        async with serving(first):
+            result = asyncio.create_task(client.commands.send("cut", "work"))
+            former = await calls.get()
+
+            @second.on("work")
+            async def finish(command: AsyncCommand) -> list[object]:
+                return [command.id, command.token > former.token, former.is_valid()]
+
+            # If the first replica leads again, it behaves like the second.
+            first.on("work")(finish)
+            async with serving(second):
+                proxy.loses = "everything"
+                assert await result == [former.id, True, False]
+
+
+async def test_commands_for_an_offline_agent_expire_or_are_cancelled(cluster: Cluster) -> None:
+    cluster.cli("agent", "register", "absent")
+    commands = AsyncClient(cluster.urls, cluster.token).commands
+    with pytest.raises(errors.ActionFailed) as expired:
+        await commands.send("absent", "work", expires_in=1)
+    assert expired.value.record["status"] == "expired"
+    await commands.cancel(command_id := await commands.create("absent", "work"))
+    with pytest.raises(errors.ActionFailed, match="cancelled"):
+        await commands.wait(command_id)
+
+
+def test_agent_ends_only_with_errors_that_retries_cannot_solve(cluster: Cluster) -> None:
+    token = cluster.agent_token("mistaken")
+    with pytest.raises(errors.Unauthenticated):
+        Client(cluster.urls, token + "x").agent("mistaken").run()
+    with pytest.raises(errors.Forbidden):
+        Client(cluster.urls, token).agent("sandbox").run()
+    with pytest.raises(ValueError, match="ttl"):
+        Client(cluster.urls, token).agent("mistaken", ttl=0.5)
+    with pytest.raises(TypeError, match="AsyncClient"):
+        Client(cluster.urls, token).agent("mistaken").on("wait")(asyncio.sleep)  # type: ignore[type-var]
