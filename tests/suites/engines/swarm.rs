@@ -1,11 +1,12 @@
-//! `deploy/swarm`: three nodes and an agent with three replicas, of which exactly one leads. StreamSpace elected a
-//! leader by the Swarm's task ids, and no task became leader (fault 4).
+//! `deploy/swarm`: three nodes on three engines, and an agent with three replicas, of which exactly one leads. StreamSpace
+//! elected a leader by the Swarm's task ids, and no task became leader (fault 4).
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use regent_harness::docker::Engine;
 use regent_harness::eventually;
+use regent_harness::network::{Cut, Network};
 use serde_json::Value;
 
 use crate::engines::deployment::{
@@ -67,31 +68,50 @@ fn leaders(agent: &Value) -> Vec<String> {
         .collect()
 }
 
+/// Joins an engine on each host to a swarm of managers. The first machine runs the agent, too.
+fn swarm(network: &Network) -> [Engine; 3] {
+    let engines = [0, 1, 2].map(|host| Engine::start_on(network, host));
+    let first = &engines[0];
+    first.docker(&["swarm", "init", "--advertise-addr", &network.address(0)]);
+    let token = first.docker(&["swarm", "join-token", "--quiet", "manager"]);
+    for (host, engine) in engines.iter().enumerate().skip(1) {
+        let (own, manager) = (network.address(host), network.address(0));
+        engine.docker(&[
+            "swarm",
+            "join",
+            "--token",
+            &token,
+            "--advertise-addr",
+            &own,
+            &manager,
+        ]);
+    }
+    for (engine, node) in engines.iter().zip(["node-1", "node-2", "node-3"]) {
+        image::build(&engine.host);
+        label(engine, node);
+    }
+    label(first, "agent");
+    engines
+}
+
+fn label(engine: &Engine, service: &str) {
+    let machine = engine.docker(&["info", "--format", "{{.Swarm.NodeID}}"]);
+    engine.docker(&[
+        "node",
+        "update",
+        "--label-add",
+        &format!("regent.{service}=yes"),
+        &machine,
+    ]);
+}
+
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
 async fn fault_4_swarm_stack_elects_one_leader_after_each_failure() {
-    let engine = Engine::start();
-    image::build(&engine.host);
+    let network = Network::new(3);
+    let [engine, second, _third] = swarm(&network);
     let folder = tempfile::tempdir().unwrap();
     let cluster = cluster_folder(folder.path());
-    engine.docker(&[
-        "swarm",
-        "init",
-        "--advertise-addr",
-        "127.0.0.1",
-        "--listen-addr",
-        "127.0.0.1:0",
-    ]);
-    let machine = engine.docker(&["node", "ls", "-q"]);
-    for label in ["node-1", "node-2", "node-3", "agent"] {
-        engine.docker(&[
-            "node",
-            "update",
-            "--label-add",
-            &format!("regent.{label}=yes"),
-            &machine,
-        ]);
-    }
     let first = ["swarm/stack.yaml"];
     deploy_stack(&engine, &cluster, &first);
     let node = container(&engine, "node-1").await;
@@ -117,27 +137,34 @@ async fn fault_4_swarm_stack_elects_one_leader_after_each_failure() {
     );
 
     // The Swarm replaces the killed container of a node, and the new one uses the same volume.
-    engine.docker(&["kill", &container(&engine, "node-2").await]);
+    second.docker(&["kill", &container(&second, "node-2").await]);
     wait_until_serving(&engine, &node, 3).await;
-    delete_session(&engine, &node, &session).await;
 
-    replace_lost_node(&engine, &node, &machine, &cluster).await;
+    // The machine of the leader is lost without a word.
+    eventually("node 3 to lead", async || {
+        run_regent(&engine, &node, &["cluster", "transfer", "--to", "3"]).ok()?;
+        (wait_until_serving(&engine, &node, 3).await["leader"] == 3).then_some(())
+    })
+    .await;
+    network.cut(2, &[0, 1], Cut::Both);
+    wait_until_serving(&engine, &node, 2).await;
+    let next = create_running_session(&engine, &node).await;
+    for session in [session, next] {
+        assert_session_opens(&engine, &node, &cluster, &session).await;
+        delete_session(&engine, &node, &session).await;
+    }
+
+    label(&second, "node-4");
+    replace_lost_node(&engine, &node, &cluster).await;
     engine.docker(&["stack", "rm", "regent"]);
 }
 
-/// Replaces node 3 by node 4 after node 3 lost its volume.
-async fn replace_lost_node(engine: &Engine, node: &str, machine: &str, cluster: &Path) {
-    let lost = container(engine, "node-3").await;
+/// Replaces node 3 by node 4.
+async fn replace_lost_node(engine: &Engine, node: &str, cluster: &Path) {
     let token = run_regent(engine, node, &["cluster", "add"]).unwrap();
     write_secret(&cluster.join("join-4"), &token);
-    engine.docker(&["node", "update", "--label-add", "regent.node-4=yes", machine]);
     let all = ["swarm/stack.yaml", "swarm/join.yaml", "swarm/agent.yaml"];
     deploy_stack(engine, cluster, &all);
-    eventually("the lost node's task to stop", || async {
-        let running = engine.docker(&["ps", "-q", "--no-trunc"]);
-        (!running.contains(&lost)).then_some(())
-    })
-    .await;
     wait_for_voter(engine, node, 4).await;
     run_regent(engine, node, &["cluster", "remove", "3"]).unwrap();
     wait_for_members(engine, node, &[1, 2, 4]).await;

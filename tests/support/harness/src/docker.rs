@@ -7,7 +7,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::Mutex;
 
-use crate::network::Inside;
+use crate::network::{Inside, Network};
 
 const SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docker/engine.sh");
 
@@ -44,12 +44,22 @@ impl Engine {
 
     /// Starts an engine with these flags of `dockerd` for its network.
     pub fn start_with(flags: &str) -> Self {
+        Self::launch(Command::new(SCRIPT).env("REGENT_TEST_DOCKER_FLAGS", flags))
+    }
+
+    /// Starts an engine on a host of a network, and moves the test there.
+    pub fn start_on(network: &Network, host: usize) -> Self {
+        // `ip netns exec` would hide the control groups.
+        network.inside(host).enter();
+        Self::launch(Command::new(SCRIPT).env("REGENT_TEST_OWN_NETWORK", "1"))
+    }
+
+    fn launch(script: &mut Command) -> Self {
         let folder = tempfile::Builder::new()
             .prefix("regent-docker")
             .tempdir()
             .unwrap();
-        let mut child = Command::new(SCRIPT)
-            .env("REGENT_TEST_DOCKER_FLAGS", flags)
+        let mut child = script
             .arg(folder.path())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
