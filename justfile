@@ -13,6 +13,10 @@ test *ARGS:
 suites *ARGS:
     tests/suites/run.sh {{ARGS}}
 
+# Run the tests that StreamSpace v2 failed or never ran, and print a table. RUNTIME: process, or with root docker or kubernetes.
+acceptance RUNTIME="process":
+    @tests/suites/acceptance.sh {{RUNTIME}}
+
 # Apply automatic fixes: format and lints.
 fix:
     cargo fmt --all

@@ -195,7 +195,7 @@ async fn kill_agent(dev: &mut Dev) {
 ///
 /// Commands are sent in queue order. A command for a session is sent only after the previous command for that session has
 /// ended. A command can be sent again after a connection loss, but ends only once.
-async fn check_order(dev: &Dev, revision: Revision, queued: &[CommandId], done: &[Command]) {
+pub(crate) async fn check_order(dev: &Dev, revision: Revision, queued: &[CommandId], done: &[Command]) {
     let kinds = [
         "command.sent",
         "command.acknowledged",

@@ -4,7 +4,13 @@
 //! `scenarios` against [`cluster::Target`]; `docker` and the suites `engines` and `kubernetes` call them.
 
 pub(crate) mod cluster;
+#[cfg(feature = "testing")]
 pub(crate) mod deployment;
+#[cfg(feature = "testing")]
 mod docker;
+#[cfg(feature = "testing")]
 pub(crate) mod image;
+#[cfg(feature = "testing")]
+pub(crate) mod kubernetes;
+#[cfg(feature = "testing")]
 pub(crate) mod scenarios;

@@ -9,6 +9,7 @@
 // Some functions serve only the modules of that feature.
 #![cfg_attr(not(feature = "testing"), allow(dead_code))]
 
+mod acceptance;
 mod agent_outage;
 mod architecture;
 mod audit;
@@ -17,12 +18,12 @@ mod catalogue;
 mod cli;
 mod connections;
 mod console;
+mod custom_agents;
 mod data_directory;
 mod dev_cleanup;
 mod disk;
 #[cfg(feature = "testing")]
 mod durability;
-#[cfg(feature = "testing")]
 mod engines;
 #[cfg(feature = "testing")]
 mod exclusive;

@@ -174,7 +174,7 @@ async fn check_nodes_agree(dev: &Dev) {
 /// Writes continuously: changes the tags of a session, and creates sessions with idempotency keys.
 ///
 /// Prefers one node, and uses the next one if it does not respond. The created sessions are never placed on an agent.
-struct Writer {
+pub(crate) struct Writer {
     acknowledged: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
     task: JoinHandle<Record>,
@@ -182,7 +182,7 @@ struct Writer {
 
 /// Results of a writer.
 #[derive(Default)]
-struct Record {
+pub(crate) struct Record {
     /// Idempotency keys of created sessions, with the names of the sessions.
     keys: Vec<(String, String)>,
     /// Number of acknowledged tag changes.
@@ -195,7 +195,7 @@ struct Record {
 
 impl Writer {
     /// Starts a writer at each node, and waits until all have written.
-    async fn start_all(dev: &Dev, what: &str, sessions: &[Session]) -> Vec<Self> {
+    pub(crate) async fn start_all(dev: &Dev, what: &str, sessions: &[Session]) -> Vec<Self> {
         let writers: Vec<Self> = (0..3)
             .map(|node| Self::start(dev, node, what, &sessions[node].name))
             .collect();
@@ -229,7 +229,7 @@ impl Writer {
         }
     }
 
-    fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
@@ -241,7 +241,7 @@ impl Writer {
         .await;
     }
 
-    async fn end(self) -> Record {
+    pub(crate) async fn end(self) -> Record {
         self.stop.store(true, Ordering::Relaxed);
         self.task.await.unwrap()
     }
@@ -289,7 +289,7 @@ async fn write(
 
 impl Record {
     /// Checks that every node has each acknowledged write exactly once.
-    async fn check(&self, dev: &Dev, session: &Session) {
+    pub(crate) async fn check(&self, dev: &Dev, session: &Session) {
         assert!(self.changes > 0 && !self.keys.is_empty(), "nothing was written");
         for node in 0..3 {
             if !regent_harness::is_alive(dev.file.nodes[node].pid) {

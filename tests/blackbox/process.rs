@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use regent_harness::{Dev, is_alive, processes_mentioning, send};
 use rustix::process::Signal;
@@ -63,6 +64,23 @@ pub(crate) fn environment(pid: u32, name: &str) -> Option<String> {
     let text = String::from_utf8_lossy(&bytes).into_owned();
     text.split('\0')
         .find_map(|one| Some(one.strip_prefix(name)?.strip_prefix('=')?.to_owned()))
+}
+
+/// Returns the processor time that a process has used.
+pub(crate) fn cpu_time(pid: u32) -> Duration {
+    // User and system time, in ticks of 10 ms.
+    let ticks = stat(pid).unwrap()[11..13]
+        .iter()
+        .map(|field| field.parse::<u64>().unwrap())
+        .sum::<u64>();
+    Duration::from_millis(ticks * 10)
+}
+
+/// Returns the resident memory of a process.
+pub(crate) fn resident_bytes(pid: u32) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let mut words = status.split_whitespace().skip_while(|word| *word != "VmRSS:");
+    words.nth(1).unwrap().parse::<u64>().unwrap() << 10
 }
 
 /// A process that is stopped by SIGSTOP until this value is dropped.

@@ -33,6 +33,19 @@ use_go() {
   go() { CC=gcc command go "$@"; }
 }
 
+suite_acceptance() {
+  local word output
+  # RUNTIME, or FAULT:ROW for a seeded fault that must fail this row.
+  for word in ${REGENT_TEST_CASES:-process docker kubernetes sessions-not-adopted:3.1 pending-commands-lost:3.2 retry-applied-twice:each}; do
+    if [[ $word != *:* ]]; then
+      tests/suites/acceptance.sh "$word"
+      continue
+    fi
+    output=$(REGENT_TEST_FAULT=${word%:*} run_tests 1 'test(=acceptance::on_processes)' 2>&1) || true
+    grep -E "\| ${word#*:} .*\| FAILED \|" <<< "$output" || { echo "$output"; return 1; }
+  done
+}
+
 suite_kubernetes() {
   tests/run.sh --no-run
   tests/support/kubernetes/cluster.sh run -- \
@@ -190,6 +203,14 @@ suite_python() {
     # shellcheck disable=SC2016 # The inner shell expands the variable.
     unshare --net sh -ec 'ip link set lo up; ip address add "$REGENT_TEST_ADDRESS" dev lo; exec timeout --foreground -s INT 20m pytest -q'
   )
+}
+
+suite_agents() {
+  [ -n "${REGENT_TEST_BINARY-}" ] || build
+  REGENT_TEST_BINARY=$(realpath "${REGENT_TEST_BINARY:-target/debug/regent}")
+  export REGENT_TEST_BINARY
+  use_tools python
+  (cd clients/python && timeout --foreground -s INT 40m pytest -qs tests/agent_under_faults.py)
 }
 
 suite_openapi() {

@@ -25,6 +25,11 @@ install_tools() {
       ;;
 
     # Suites.
+    acceptance)
+      install_tools docker
+      install_tools cluster
+      ;;
+    agents) install_tools python ;;
     bench) from_apt bubblewrap busybox-static etcd-server nginx slirp4netns socat ;;
     consensus) ;;
     console)

@@ -47,6 +47,10 @@ pub enum Fault {
     SnapshotBetweenParts,
     /// A linearizable read on the leader returns its draft.
     UncommittedRead,
+    /// The sessions that an agent reports when it connects are ignored.
+    SessionsNotAdopted,
+    /// Commands that have waited for an agent are dropped when it connects.
+    PendingCommandsLost,
 }
 
 /// A promise about files that can be broken. Only the model tests of homes set these faults, each for one thread.
@@ -70,7 +74,7 @@ pub enum HomeFault {
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 19] = [
         Self::AcknowledgedBeforeSynced,
         Self::VoteNotPersisted,
         Self::StaleRead,
@@ -88,6 +92,8 @@ impl Fault {
         Self::EarlyRefusal,
         Self::SnapshotBetweenParts,
         Self::UncommittedRead,
+        Self::SessionsNotAdopted,
+        Self::PendingCommandsLost,
     ];
 
     /// Returns the fault's name in environment variables.
@@ -110,6 +116,8 @@ impl Fault {
             Self::EarlyRefusal => "early-refusal",
             Self::SnapshotBetweenParts => "snapshot-between-parts",
             Self::UncommittedRead => "uncommitted-read",
+            Self::SessionsNotAdopted => "sessions-not-adopted",
+            Self::PendingCommandsLost => "pending-commands-lost",
         }
     }
 }

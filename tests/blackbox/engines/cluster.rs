@@ -1,12 +1,12 @@
-//! A control plane with one agent that runs sessions on a [`Target`].
+//! A control plane with one agent that runs sessions on a [`Runtime`].
 
 use std::process::Command;
 
 use regent_client::Client;
-use regent_harness::{Dev, eventually};
+use regent_harness::{Dev, eventually, session_state};
 use regent_types::agent::Agent;
 use regent_types::frame::HomeReport;
-use regent_types::session::{CreateSession, Session};
+use regent_types::session::{CreateSession, Session, SessionState};
 use regent_types::template::Manifest;
 use regent_types::{AgentId, FencingToken, SessionName};
 use serde_json::{Value, json};
@@ -16,22 +16,25 @@ const AGENT: &str = "box";
 /// Names of the agent's replicas.
 const REPLICAS: [&str; 3] = ["one", "two", "three"];
 
-/// A container engine or Kubernetes namespace on which sessions run. It must have the test images.
-pub(crate) trait Target {
-    /// Returns the flags with which `agent run` uses this target.
+/// Where sessions run.
+pub(crate) trait Runtime {
+    /// Returns the flags with which `agent run` uses this runtime.
     fn agent_flags(&self) -> Vec<String>;
 
     /// Returns the manifest `spec` of a session that runs until SIGTERM.
     fn sleeper(&self) -> Value;
 
+    /// Returns the processes, containers or pods of a session: their ids, and how often the program was started in each.
+    fn running(&self, session: &SessionName) -> Vec<(String, u32)>;
+}
+
+/// A container engine or Kubernetes namespace. It must have the test images.
+pub(crate) trait Target: Runtime {
     /// Returns the manifest `spec` of a session that does not finish starting during a test.
     fn endless_start(&self) -> Value;
 
     /// Returns a part of the reason that users see during an endless start.
     fn endless_start_reason(&self) -> &'static str;
-
-    /// Returns the containers or pods that run for a session: their ids, and how often the program was started in each.
-    fn running(&self, session: &SessionName) -> Vec<(String, u32)>;
 
     /// Returns a command that runs `true` in a session with the client of the engine.
     fn engine_exec(&self, session: &SessionName) -> Command;
@@ -53,12 +56,12 @@ pub(crate) struct TestCluster {
 
 impl TestCluster {
     /// Starts one node and a single agent process.
-    pub(crate) async fn with_single_agent(target: &impl Target, flags: &[&str]) -> Self {
+    pub(crate) async fn with_single_agent(target: &impl Runtime, flags: &[&str]) -> Self {
         Self::on(Dev::single(), target, flags).await
     }
 
     /// Adds a single agent process to a cluster.
-    pub(crate) async fn on(mut dev: Dev, target: &impl Target, flags: &[&str]) -> Self {
+    pub(crate) async fn on(mut dev: Dev, target: &impl Runtime, flags: &[&str]) -> Self {
         let all = all_flags(target, flags);
         let all: Vec<&str> = all.iter().map(String::as_str).collect();
         let index = dev.add_agent(AGENT, &all).await;
@@ -66,10 +69,14 @@ impl TestCluster {
     }
 
     /// Starts one node and three replicas of the agent.
-    pub(crate) async fn with_replicas(target: &impl Target) -> Self {
-        let mut dev = Dev::single();
+    pub(crate) async fn with_replicas(target: &impl Runtime) -> Self {
         // Containers that start together can keep the node from running for seconds.
-        let all = all_flags(target, &["--lease-ttl", "15s"]);
+        Self::with_replicas_on(Dev::single(), target, &["--lease-ttl", "15s"]).await
+    }
+
+    /// Adds three replicas of the agent to a cluster.
+    pub(crate) async fn with_replicas_on(mut dev: Dev, target: &impl Runtime, flags: &[&str]) -> Self {
+        let all = all_flags(target, flags);
         let all: Vec<&str> = all.iter().map(String::as_str).collect();
         let processes = dev.add_replicas(AGENT, &REPLICAS, &all).await;
         let cluster = Self::ready(target, dev, processes).await;
@@ -77,7 +84,7 @@ impl TestCluster {
         cluster
     }
 
-    async fn ready(target: &impl Target, dev: Dev, processes: Vec<usize>) -> Self {
+    async fn ready(target: &impl Runtime, dev: Dev, processes: Vec<usize>) -> Self {
         let cluster = Self {
             client: dev.client(),
             agent: AgentId::new(AGENT).unwrap(),
@@ -100,6 +107,44 @@ impl TestCluster {
         let request = session_request(template);
         let created = (0..count).map(|_| self.client.create_session(&request));
         futures::future::try_join_all(created).await.unwrap()
+    }
+
+    /// Creates `count` sessions of the template `sleeper` and waits until they run.
+    pub(crate) async fn run_sessions(&self, count: usize) -> Vec<Session> {
+        let mut sessions = Vec::new();
+        for session in self.create_sessions("sleeper", count).await {
+            sessions.push(session_state(&self.client, &session.name, SessionState::Running).await);
+        }
+        sessions
+    }
+
+    /// Returns whether a session still runs as the program that [`Runtime::running`] has returned earlier.
+    pub(crate) async fn still_runs(
+        &self,
+        target: &impl Runtime,
+        session: &Session,
+        before: &[(String, u32)],
+    ) -> bool {
+        let now = self.client.session(&session.name).await.unwrap();
+        // Docker forgets old starts, so their number can fall.
+        let is_same = matches!(
+            (&target.running(&session.name)[..], before),
+            ([(id, starts)], [(former_id, _)]) if id == former_id && *starts <= 1
+        );
+        is_same && (now.state, now.generation) == (SessionState::Running, session.generation)
+    }
+
+    /// Deletes the sessions that have not ended, and checks that no program is left.
+    pub(crate) async fn end_sessions(&self, target: &impl Runtime, sessions: &[Session]) {
+        for session in sessions {
+            if !self.client.session(&session.name).await.unwrap().deleted {
+                self.client.delete_session(&session.name).await.unwrap();
+            }
+        }
+        for session in sessions {
+            session_state(&self.client, &session.name, SessionState::Terminated).await;
+            assert_eq!(target.running(&session.name), [], "{}", session.name);
+        }
     }
 
     /// Waits until `connected` replicas are connected and one of them leads with a newer token than `token`.
@@ -136,7 +181,7 @@ pub(crate) fn leaders(agent: &Agent) -> Vec<String> {
     leading.map(|replica| replica.name.to_string()).collect()
 }
 
-fn all_flags(target: &impl Target, flags: &[&str]) -> Vec<String> {
+fn all_flags(target: &impl Runtime, flags: &[&str]) -> Vec<String> {
     let label = ["--label".to_owned(), format!("of={AGENT}")];
     let given = flags.iter().map(|flag| (*flag).to_owned());
     label

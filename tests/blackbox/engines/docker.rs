@@ -10,13 +10,13 @@ use regent_types::session::{Session, SessionState};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::engines::cluster::{Target, creator_of_home};
-use crate::engines::scenarios;
+use crate::acceptance::agent_outages;
+use crate::engines::cluster::{Runtime, Target, creator_of_home};
 
 /// Shell script that runs until SIGTERM and then exits immediately.
 const SLEEP: &str = "trap 'exit 0' TERM; sleep 100000 & wait";
 
-impl Target for Engine {
+impl Runtime for Engine {
     fn agent_flags(&self) -> Vec<String> {
         ["--runtime", "docker", "--docker-host", &self.host]
             .map(str::to_owned)
@@ -30,6 +30,20 @@ impl Target for Engine {
         })
     }
 
+    fn running(&self, session: &SessionName) -> Vec<(String, u32)> {
+        let label = format!("label=regent.session={session}");
+        let running = self.docker(&["ps", "-q", "--no-trunc", "--filter", &label]);
+        // With a fraction: whole seconds would exclude the events of the current second.
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+        let now = format!("{}.{:09}", now.as_secs(), now.subsec_nanos());
+        let until = ["events", "--since", "1", "--until", &now, "--filter", &label];
+        let events = self.docker(&[&until[..], &["--filter", "event=start", "--format", "{{.ID}}"]].concat());
+        let starts = |id: &str| u32::try_from(events.lines().filter(|line| *line == id).count()).unwrap();
+        running.lines().map(|id| (id.to_owned(), starts(id))).collect()
+    }
+}
+
+impl Target for Engine {
     fn endless_start(&self) -> Value {
         // A registry that never responds: connections stay in the listener's queue because they are not accepted.
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -41,18 +55,6 @@ impl Target for Engine {
 
     fn endless_start_reason(&self) -> &'static str {
         "pulling"
-    }
-
-    fn running(&self, session: &SessionName) -> Vec<(String, u32)> {
-        let label = format!("label=regent.session={session}");
-        let running = self.docker(&["ps", "-q", "--no-trunc", "--filter", &label]);
-        // With a fraction: whole seconds would exclude the events of the current second.
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-        let now = format!("{}.{:09}", now.as_secs(), now.subsec_nanos());
-        let until = ["events", "--since", "1", "--until", &now, "--filter", &label];
-        let events = self.docker(&[&until[..], &["--filter", "event=start", "--format", "{{.ID}}"]].concat());
-        let starts = |id: &str| u32::try_from(events.lines().filter(|line| *line == id).count()).unwrap();
-        running.lines().map(|id| (id.to_owned(), starts(id))).collect()
     }
 
     fn engine_exec(&self, session: &SessionName) -> Command {
@@ -84,7 +86,8 @@ impl Target for Engine {
 #[ignore = "needs root and Docker"]
 async fn docker_agent_restart_keeps_sessions() {
     let engine = Engine::start();
-    scenarios::agent_restart_keeps_sessions(&engine).await;
+    let measured = agent_outages::restart(Dev::single, &engine, 5).await;
+    assert!(measured.text.contains("5 of 5 survived"), "{measured:?}");
 }
 
 /// `regent dev --runtime docker` runs, hibernates and wakes the demo. `dev` removes all containers, volumes and networks

@@ -1,5 +1,5 @@
-//! Scenarios that every runtime must pass: StreamSpace's tests 3.1 and 3.2, a leader that is killed during starts,
-//! parallel starts, and connections to sessions.
+//! Scenarios that Docker and Kubernetes must pass: a leader that is killed during starts, parallel starts, and connections to
+//! sessions. StreamSpace's tests are in `acceptance`.
 
 use std::time::Instant;
 
@@ -11,50 +11,6 @@ use serde_json::json;
 
 use crate::engines::cluster::{Target, TestCluster, session_request};
 use crate::engines::deployment::page_template;
-
-/// Number of sessions in StreamSpace's tests.
-const SESSIONS: usize = 5;
-
-/// StreamSpace's test 3.1: the agent is killed and restarted while five sessions run. All sessions keep running without
-/// a restart, and a new one starts immediately.
-pub(crate) async fn agent_restart_keeps_sessions(target: &impl Target) {
-    let mut cluster = TestCluster::with_single_agent(target, &[]).await;
-    let began = Instant::now();
-    let sessions = run_sessions(&cluster, SESSIONS).await;
-    eprintln!("{SESSIONS} sessions ready after {:?}", began.elapsed());
-    let before: Vec<_> = sessions
-        .iter()
-        .map(|session| only_container(target, session))
-        .collect();
-    cluster.dev.kill_agent(cluster.processes[0]);
-    cluster
-        .dev
-        .agent_status(&cluster.agent, AgentStatus::Offline)
-        .await;
-    let restarted = Instant::now();
-    cluster.dev.restart_agent(cluster.processes[0]);
-    cluster.dev.agent_online(&cluster.agent).await;
-    eprintln!("agent online again after {:?}", restarted.elapsed());
-    run_sessions(&cluster, 1).await;
-    eprintln!("new session runs {:?} after the restart", restarted.elapsed());
-    for (session, before) in sessions.iter().zip(before) {
-        let now = cluster.client.session(&session.name).await.unwrap();
-        assert_eq!(
-            (now.state, now.generation),
-            (SessionState::Running, session.generation),
-            "{}",
-            now.reason
-        );
-        assert_eq!(
-            only_container(target, session),
-            before,
-            "{} was started again",
-            session.name
-        );
-    }
-    // The restarted agent must also be able to stop the old sessions.
-    stop_sessions(&cluster, target, &sessions).await;
-}
 
 /// A session is `starting` until its program listens, and fails above its disk limit.
 pub(crate) async fn readiness_and_disk_limit_apply(target: &impl Target) {
@@ -88,41 +44,6 @@ pub(crate) async fn readiness_and_disk_limit_apply(target: &impl Target) {
     shell("head -c 5000000 /dev/urandom > /tmp/big");
     let failed = session_state(client, &name, SessionState::Failed).await;
     assert!(failed.exit.unwrap().out_of_disk, "{failed:?}");
-}
-
-/// StreamSpace's test 3.2: commands sent while the agent is offline wait, and are executed when it is back.
-pub(crate) async fn commands_for_an_offline_agent_are_executed_later(target: &impl Target) {
-    let mut cluster = TestCluster::with_single_agent(target, &[]).await;
-    let sessions = run_sessions(&cluster, SESSIONS).await;
-    cluster.dev.kill_agent(cluster.processes[0]);
-    cluster
-        .dev
-        .agent_status(&cluster.agent, AgentStatus::Offline)
-        .await;
-    let (stopped, hibernated) = sessions.split_at(3);
-    for session in stopped {
-        cluster.client.delete_session(&session.name).await.unwrap();
-    }
-    for session in hibernated {
-        cluster.client.hibernate_session(&session.name).await.unwrap();
-    }
-    let restarted = Instant::now();
-    cluster.dev.restart_agent(cluster.processes[0]);
-    for session in stopped {
-        nothing_is_left(&cluster, target, session).await;
-    }
-    for session in hibernated {
-        session_state(&cluster.client, &session.name, SessionState::Hibernated).await;
-        cluster.client.wake_session(&session.name).await.unwrap();
-    }
-    eprintln!(
-        "all commands executed {:?} after the restart",
-        restarted.elapsed()
-    );
-    for session in hibernated {
-        session_state(&cluster.client, &session.name, SessionState::Running).await;
-    }
-    stop_sessions(&cluster, target, hibernated).await;
 }
 
 /// The leader is killed during ten starts, when some sessions run that the control plane does not know about yet. The
@@ -186,7 +107,7 @@ pub(crate) async fn slow_start_does_not_delay_others(target: &impl Target) {
     })
     .await;
     let began = Instant::now();
-    let sessions = run_sessions(&cluster, 20).await;
+    let sessions = cluster.run_sessions(20).await;
     eprintln!("twenty sessions run after {:?}, eight at a time", began.elapsed());
     stop_sessions(&cluster, target, &sessions[..5]).await;
     let agent = cluster.client.agent(&cluster.agent).await.unwrap();
@@ -294,15 +215,6 @@ pub(crate) async fn session_scenarios(target: &impl Target) -> Scenarios {
         template: "script",
         folder: "/tmp",
     }
-}
-
-/// Creates `count` sessions of the template `sleeper` and waits until they run.
-pub(crate) async fn run_sessions(cluster: &TestCluster, count: usize) -> Vec<Session> {
-    let mut sessions = Vec::new();
-    for session in cluster.create_sessions("sleeper", count).await {
-        sessions.push(session_state(&cluster.client, &session.name, SessionState::Running).await);
-    }
-    sessions
 }
 
 /// A persistent home is kept for the next session, a temporary one of the same name does not get it, and only `home delete`

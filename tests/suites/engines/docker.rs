@@ -9,7 +9,7 @@ use regent_types::agent::AgentStatus;
 use regent_types::session::SessionState;
 use serde_json::json;
 
-use crate::engines::cluster::{Target as _, TestCluster, session_request};
+use crate::engines::cluster::{Runtime as _, TestCluster, session_request};
 use crate::engines::scenarios;
 
 #[tokio::test]
@@ -93,13 +93,6 @@ async fn logs_survive_failures() {
 
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
-async fn commands_for_an_offline_agent_are_executed_later() {
-    let engine = Engine::start();
-    scenarios::commands_for_an_offline_agent_are_executed_later(&engine).await;
-}
-
-#[tokio::test]
-#[ignore = "minutes: tests/suites/run.sh engines"]
 async fn killed_leader_does_not_cause_duplicate_starts() {
     let engine = Engine::start();
     scenarios::killed_leader_does_not_cause_duplicate_starts(&engine).await;
@@ -118,7 +111,7 @@ async fn slow_start_does_not_delay_others() {
 async fn sessions_restart_after_an_engine_restart() {
     let engine = Engine::start();
     let cluster = TestCluster::with_single_agent(&engine, &[]).await;
-    let sessions = scenarios::run_sessions(&cluster, 2).await;
+    let sessions = cluster.run_sessions(2).await;
     for (round, signal) in ["TERM", "KILL"].into_iter().enumerate() {
         engine.control(&format!("restart {signal}"));
         for session in &sessions {
@@ -263,7 +256,7 @@ async fn agent_runs_unprivileged_in_the_sockets_group() {
         status.contains("Uid:\t65534\t65534") && status.contains("CapEff:\t0000000000000000"),
         "{status}"
     );
-    let sessions = scenarios::run_sessions(&cluster, 1).await;
+    let sessions = cluster.run_sessions(1).await;
     scenarios::stop_sessions(&cluster, &engine, &sessions).await;
 }
 

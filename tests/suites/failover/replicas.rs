@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 
-use crate::engines::cluster::Target as _;
+use crate::engines::cluster::Runtime as _;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "minutes: tests/suites/run.sh failover"]

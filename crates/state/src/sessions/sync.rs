@@ -33,8 +33,15 @@ pub(crate) fn agent_connected(
     reports: Option<&[ReportedSession]>,
     seed: &CommandId,
 ) {
+    if faults::seeded(Fault::PendingCommandsLost) {
+        for command in txn.state().queue(agent).cloned().collect::<Vec<_>>() {
+            commands::finish(txn, &command, commands::cancelled(txn, "lost"));
+        }
+    }
+
     let mut ids = Ids::new(seed.clone());
     let waiting = match reports {
+        Some(_) if faults::seeded(Fault::SessionsNotAdopted) => apply_reports(txn, agent, &[], &mut ids),
         Some(reports) => apply_reports(txn, agent, reports, &mut ids),
         None => sessions_in(txn, agent, StateKind::is_transitional),
     };

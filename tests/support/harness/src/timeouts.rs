@@ -17,6 +17,16 @@ pub const LONG_ELECTION: [&str; 2] = ["--election-timeout", "10s"];
 /// Flags that [`crate::Dev`] adds to `regent dev`, unless the test sets them.
 pub const LONG: [[&str; 2]; 3] = [LONG_ELECTION, ["--stale-after", "30s"], ["--host-timeout", "1m"]];
 
+/// Flags of `regent dev` for the defaults of `regent server`.
+pub const DEFAULT: &[&str] = &[
+    "--election-timeout",
+    "750ms",
+    "--stale-after",
+    "30s",
+    "--host-timeout",
+    "1m",
+];
+
 /// Flags of `regent dev` for tests that freeze a process or cut it off, and wait until the cluster notices.
 pub const SHORT: &[&str] = &[
     "--election-timeout",
