@@ -62,8 +62,7 @@ class AsyncAgent:
         """
 
         def register(handler: H) -> H:
-            if not inspect.iscoroutinefunction(handler):
-                raise TypeError("a handler without `async def` needs an agent of Client")
+            _require_coroutine_function(handler)
             self._handlers[action] = handler
             return handler
 
@@ -76,6 +75,11 @@ class AsyncAgent:
         """
         while True:
             await _Term(self._transport, self._id, self._ttl_ms, self._handlers).run()
+
+
+def _require_coroutine_function(handler: Handler) -> None:
+    if not inspect.iscoroutinefunction(handler):
+        raise TypeError("a handler without `async def` needs an agent of Client")
 
 
 class _TermEnded(Exception):
