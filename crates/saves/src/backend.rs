@@ -19,6 +19,8 @@ use crate::error::{Error, Result};
 use crate::pipe::Pipe;
 use crate::protocol::Request;
 
+/// A pack is in the memory of the helper, the agent and a node, so it is smaller than restic's.
+pub(crate) const PACK_BYTES: u32 = 4 << 20;
 /// Packs are read in blocks of this size, so that thousands of small files take one request.
 const BLOCK_BYTES: u32 = 1 << 20;
 const CACHED_BLOCKS: usize = 32;
@@ -71,6 +73,13 @@ impl Backend {
             files.insert(name.clone(), content);
         }
         Ok(files.get(&name).cloned())
+    }
+
+    /// Adds a file of the base to a fork.
+    pub(crate) fn take(&self, kind: FileType, id: &Id) -> Result<()> {
+        self.pipe.advance(0)?;
+        let reply = self.pipe.ask(&Request::Take(name_of(kind, id)), &[])?;
+        reply.map(drop).ok_or_else(|| self.damaged(kind, id))
     }
 
     /// Returns up to `length` bytes of a pack. The result is empty if the pack does not exist.

@@ -8,13 +8,14 @@
 //! | --- | --- |
 //! | `save`, `restore`, `export` | the jobs |
 //! | `walk`, `entry` | list a home that a hostile program may be changing |
+//! | `fork` | gives a new repository the files of its base, without the unused ones |
 //! | `index` | merges small index files, so that a repository can take any number of saves; indexes the packs of a failed save |
 //! | `stable` | makes sure that each write after a read changes the time of the file |
 //! | `repository`, `backend`, `pipe` | read and write a repository that a hostile agent may have written, with `rustic_core` |
 //!
 //! Invariants:
 //!
-//! - A save contains each entry that it has listed, or it names one that it lacks.
+//! - A save contains each entry that it has listed, or it names those that it could not read and keeps their last versions.
 //! - No job follows a link or leaves the home, whatever the home and the repository contain.
 //! - No job overwrites or deletes a file of the repository, and later files never change what a save restores.
 
@@ -22,6 +23,7 @@ mod backend;
 mod entry;
 mod error;
 mod export;
+mod fork;
 mod index;
 mod pipe;
 pub mod protocol;
@@ -50,10 +52,7 @@ pub fn run(
     let (job, _) = protocol::read::<Job>(&mut input)?;
     let pipe = Arc::new(Pipe::new(input, output));
     let outcome = Home::open(folder, &job, pipe.clone()).and_then(|home| match job.task {
-        Task::Save {
-            max_copy_bytes,
-            is_last,
-        } => save::run(&home, &job, max_copy_bytes, is_last),
+        Task::Save(settings) => save::run(&home, &job, settings),
         Task::Compare => save::compare(&home, &job),
         Task::Export(save, form) => export::run(&home, &job, save, form),
         Task::Restore { save, keeps_owners } => restore::run(&home, &job, save, keeps_owners),

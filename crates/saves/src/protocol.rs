@@ -43,13 +43,8 @@ pub struct Job {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum Task {
-    /// Saves the home. Creates the repository if it is missing and the job has no base.
-    Save {
-        /// Memory for the changed files of a frozen session. If they need more, the save is not exact.
-        max_copy_bytes: u64,
-        /// The copy may be deleted afterwards. Reads all files on tmpfs, where a write through `mmap` sets no time.
-        is_last: bool,
-    },
+    /// Saves the home. Creates the repository if it is missing and the job has no base or is a fork.
+    Save(SaveSettings),
     /// Checks whether the home still equals the base, and answers with [`Outcome::is_exact`]. Needs no repository.
     Compare,
     /// Sends [`Job::path`] of this save. Does not read the home.
@@ -62,6 +57,30 @@ pub enum Task {
         /// owner for a setuid program, so users of the machine must not be able to reach such a home.
         keeps_owners: bool,
     },
+}
+
+/// Settings of [`Task::Save`].
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SaveSettings {
+    /// Memory for the changed files of a frozen session. If they need more, the save is not exact.
+    pub max_copy_bytes: u64,
+    /// The copy may be deleted afterwards. Reads all files on tmpfs, where a write through `mmap` sets no time.
+    pub is_last: bool,
+    /// Set if the base is in another repository.
+    pub fork: Option<Fork>,
+    /// Bytes that the store can take. A save without a base fails at once if its files have more.
+    pub room: Option<u64>,
+}
+
+/// Way in which the first save of a repository gets the files of its base.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Fork {
+    /// Takes all packs.
+    Share,
+    /// Takes the packs that are mostly used, and stores the used rest again.
+    Compact,
 }
 
 /// Relates a folder to a save.
@@ -102,6 +121,8 @@ pub enum Request {
     },
     /// Asks to store the body durably as a new file of this name.
     Put(String),
+    /// Asks to add the file of this name from the repository of the base. [`Reply::No`] means that it does not exist.
+    Take(String),
     /// Asks to freeze the session. The caller can refuse, and ends the freeze at its own deadline.
     Freeze,
     /// Ends the freeze. [`Reply::No`] means that it has ended earlier.
@@ -142,8 +163,12 @@ pub struct Outcome {
     pub bytes: u64,
     /// Some of the files that were changing during an inexact save, as text.
     pub changing: String,
-    /// First entry that the save lacks, with the reason.
+    /// Entries that could not be read, with the reasons.
     pub skipped: Option<String>,
+    /// True if the disk has failed to read one of them.
+    pub has_read_errors: bool,
+    /// Bytes of the repository that a new save needs.
+    pub used_bytes: u64,
 }
 
 /// Returns the hash of a file of a repository.

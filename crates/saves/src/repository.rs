@@ -21,16 +21,18 @@ use rustic_core::{
 };
 use sha2::{Digest as _, Sha512};
 
-use crate::backend::{Backend, hash};
+use crate::backend::{Backend, PACK_BYTES, hash};
 use crate::entry::Entry;
 use crate::error::{Error, Result};
-use crate::index;
+use crate::fork::{self, Blobs};
+use crate::index::{self, Key};
 use crate::pipe::Pipe;
+use crate::protocol::Fork;
 
 /// Size of all chunks of a file but the last. Databases and logs change in place or grow, so fixed chunks suit them.
 pub(crate) const CHUNK_BYTES: usize = 256 << 10;
-/// A pack is in the memory of the helper, the agent and a node, so it is smaller than restic's.
-const PACK_BYTES: u32 = 4 << 20;
+/// Size of the entry of a compressed blob in the header of its pack.
+const HEADER_ENTRY_BYTES: u64 = 41;
 /// Fixed chunks do not use it, but restic requires an irreducible polynomial.
 const POLYNOMIAL: u64 = 0x003D_A335_8B4D_C173;
 /// The first version of the format with compression. Needs restic 0.14.
@@ -52,8 +54,10 @@ pub(crate) struct Repository {
     backend: Arc<Backend>,
     closed: rustic_core::Repository<()>,
     key: Credentials,
-    /// The same key, for merged index files.
-    key_bytes: [u8; 64],
+    /// The same key, for the files that `rustic_core` cannot write.
+    key_bytes: Key,
+    /// Index files of the snapshot that was loaded last.
+    inherited: Mutex<BTreeSet<Id>>,
 }
 
 impl Repository {
@@ -94,7 +98,8 @@ impl Repository {
             backend,
             closed,
             key,
-            key_bytes: bytes.into(),
+            key_bytes: Key(bytes.into()),
+            inherited: Mutex::default(),
         })
     }
 
@@ -112,6 +117,7 @@ impl Repository {
         if self.backend.tolerates_damage.load(Ordering::Relaxed) {
             indexes.retain(|id| matches!(self.backend.find(FileType::Index, id), Ok(Some(_))));
         }
+        self.inherited.lock().clone_from(&indexes);
         *self.backend.indexes.lock() = indexes;
         file.id = id.into();
         self.index(file)
@@ -123,10 +129,10 @@ impl Repository {
     }
 
     /// Writes entries, which are sorted by path, as a snapshot that only this job sees. Reads the content of those that differ
-    /// from the parent. The caller must check the result, because `rustic_core` skips an entry after an error.
+    /// from all parents. The caller must check the result, because `rustic_core` skips an entry after an error.
     pub(crate) fn write(
         &self,
-        parent: Option<&Snapshot>,
+        parents: &[&Snapshot],
         entries: impl Iterator<Item = Result<(Entry, Content)>> + Send + 'static,
     ) -> Result<Snapshot> {
         let pipe = self.backend.pipe.clone();
@@ -142,13 +148,13 @@ impl Repository {
         });
 
         let mut options = BackupOptions::default();
-        if let Some(parent) = parent {
+        for parent in parents {
             options
                 .parent_opts
                 .parents
                 .push(parent.file.id.to_hex().to_string());
         }
-        options.parent_opts.force = parent.is_none();
+        options.parent_opts.force = parents.is_empty();
         // Version 0.13 has this condition the wrong way round, and compares inodes only if it is set.
         options.parent_opts.ignore_inode = true;
 
@@ -163,10 +169,46 @@ impl Repository {
         self.index(file)
     }
 
+    /// Gives a fork the files of the loaded snapshot that it needs for these blobs. Returns `snapshot` as the fork has it.
+    pub(crate) fn take_files(
+        &self,
+        how: Fork,
+        snapshot: &Snapshot,
+        needed: Blobs,
+        room: Option<u64>,
+    ) -> Result<Snapshot> {
+        let inherited = self.inherited.lock();
+        match how {
+            Fork::Share => {
+                fork::share(&self.backend, &inherited, &self.key_bytes)?;
+                Ok(snapshot.clone())
+            }
+            Fork::Compact => {
+                // The base is deleted only later, and other homes need room, too.
+                let max_bytes = room.map_or(u64::MAX, |room| room / 4);
+                fork::compact(&self.backend, &inherited, needed, max_bytes, &self.key_bytes)?;
+                self.index(snapshot.file.clone())
+            }
+        }
+    }
+
+    /// Returns the summed sizes of the index files of the next snapshot.
+    pub(crate) fn index_bytes(&self) -> Result<u64> {
+        let indexes = self.backend.indexes.lock().clone();
+        let mut bytes = 0;
+        for id in indexes {
+            bytes += self
+                .backend
+                .find(FileType::Index, &id)?
+                .map_or(0, |file| file.len() as u64);
+        }
+        Ok(bytes)
+    }
+
     /// Stores a snapshot of [`Repository::write`], and returns its id. restic has no entry for the `top` folder, so the snapshot
     /// gets its owner, and its mode as the label.
     pub(crate) fn publish(&self, snapshot: &Snapshot, tag: &str, top: &std::fs::Metadata) -> Result<Id> {
-        index::merge(&self.backend, &self.unlock()?, &self.key_bytes)?;
+        index::merge(&self.backend, &self.key_bytes)?;
         let indexes: Vec<_> = self
             .backend
             .indexes
@@ -308,6 +350,15 @@ impl Snapshot {
             }
         }
         Ok(sum)
+    }
+
+    /// Returns the bytes that a blob takes in its pack. Fails if the index lacks it.
+    pub(crate) fn stored_bytes(&self, kind: BlobType, id: Id) -> Result<u64> {
+        let entry = match kind {
+            BlobType::Data => self.blobs.get_index_entry(&DataId::from(id))?,
+            BlobType::Tree => self.blobs.get_index_entry(&TreeId::from(id))?,
+        };
+        Ok(u64::from(entry.location.length) + HEADER_ENTRY_BYTES)
     }
 
     pub(crate) fn chunk(&self, id: DataId) -> Result<Bytes> {

@@ -66,7 +66,7 @@ pub(crate) fn run(home: &Home, job: &Job, save: Id, keeps_owners: bool) -> Resul
     let before = scan();
     // The base describes the home only if nothing has changed since, and the scan has skipped no entry.
     let base = match job.base {
-        Some(base) if before.equals(&base) && before.skipped.is_none() => Some(repository.load(base.save)?),
+        Some(base) if before.equals(&base) && before.skipped.count == 0 => Some(repository.load(base.save)?),
         _ => None,
     };
     let target = repository.load(save)?;

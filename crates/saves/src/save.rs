@@ -5,6 +5,7 @@
 //! 3. If a second walk finds the same entries, the draft is *exact*: all of its files existed at one moment.
 //! 4. Otherwise the session is frozen, and a third walk copies the changed files into memory. After the thaw, these and the
 //!    unchanged entries of the draft give an exact snapshot. So the pause includes no hashing and no upload.
+//! 5. Entries that could not be read get their versions from the base.
 //!
 //! If the changes are too large, another pass may reduce them. If that or the freeze fails, the draft is published as inexact.
 //! A file that changed while it was read can then mix old and new content.
@@ -14,20 +15,23 @@
 
 use std::collections::HashSet;
 use std::io::{Cursor, Read as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use itertools::Itertools as _;
 use jiff::Timestamp;
+use regent_types::Memory;
+use rustic_core::repofile::BlobType;
 
 use crate::entry::{Entry, Stamp};
 use crate::error::{At as _, Error, Result};
-use crate::protocol::{Job, Mark, Outcome, Request};
+use crate::fork::Blobs;
+use crate::protocol::{Job, Mark, Outcome, Request, SaveSettings};
 use crate::repository::{Content, OpenMode, Repository, Snapshot};
 use crate::stable::StableReads;
-use crate::walk::Home;
+use crate::walk::{Home, Skipped};
 
 /// Limit of passes. More rarely help: a program that changes more than can be copied usually goes on doing so.
 const MAX_PASSES: usize = 3;
@@ -53,21 +57,33 @@ pub(crate) fn compare(home: &Home, job: &Job) -> Result<Outcome> {
         mark,
         is_exact: scan.equals(&mark),
         bytes: scan.used_bytes,
-        changing: String::new(),
-        skipped: scan.skipped.map(|error| error.to_string()),
+        skipped: scan.skipped.describe(),
+        has_read_errors: scan.skipped.has_read_errors,
+        ..Outcome::default()
     })
 }
 
-pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64, is_last: bool) -> Result<Outcome> {
+pub(crate) fn run(home: &Home, job: &Job, settings: SaveSettings) -> Result<Outcome> {
+    let SaveSettings {
+        max_copy_bytes,
+        is_last,
+        fork,
+        room,
+    } = settings;
     let top = Path::new("");
     // On tmpfs, a write through `mmap` sets no time. The last save must not miss such a write, so it reads all files.
     let trusts_times = !is_last || rustix::fs::statfs(home.root.path()).at(top)?.f_type != TMPFS;
     let compared = compare(home, job)?;
-    if compared.is_exact && trusts_times {
+    if compared.is_exact && trusts_times && fork.is_none() {
         return Ok(compared);
     }
+    // An upload that cannot finish would only fill the store for all other homes.
+    let uploaded_bytes: u64 = job.uploaded.iter().map(|(_, bytes)| u64::from(*bytes)).sum();
+    if job.base.is_none() && room.is_some_and(|room| room.saturating_add(uploaded_bytes) < compared.bytes) {
+        return Err(Error::StoreFull(Memory::rounded(compared.bytes)));
+    }
 
-    let mode = if job.base.is_some() {
+    let mode = if job.base.is_some() && fork.is_none() {
         OpenMode::Existing
     } else {
         OpenMode::CreateIfMissing
@@ -89,8 +105,13 @@ pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64, is_last: bool) ->
         if !changes.exceed(max_copy_bytes) {
             break;
         }
+        let earlier_bytes = changes.bytes;
         draft = save.pass(Some(&draft.snapshot))?;
         changes = save.changes(&draft)?;
+        // A large file keeps changing.
+        if changes.bytes >= earlier_bytes {
+            break;
+        }
     }
 
     // If the home has changed since the draft, only a freeze can make the save exact.
@@ -104,13 +125,31 @@ pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64, is_last: bool) ->
         is_exact = true;
     }
 
-    let tag = if is_exact { EXACT } else { INEXACT };
+    // The fingerprint covers only the entries that can be read.
+    let fingerprint = draft.fingerprint;
+    if let Some(base) = &parent
+        && let Some(completed) = save.keep_unreadable(&draft, base, &changes.skipped)?
+    {
+        draft = completed;
+    }
+    if let Some(how) = fork {
+        let snapshot = save
+            .repository
+            .take_files(how, &draft.snapshot, draft.blobs, room)?;
+        draft = save.read_back(snapshot)?;
+    }
+
+    let tag = if is_exact && changes.skipped.count == 0 {
+        EXACT
+    } else {
+        INEXACT
+    };
     let mark = Mark {
         save: save
             .repository
             .publish(&draft.snapshot, tag, &home.root.stat().at(top)?)?,
         // A frozen save has no fingerprint, because the next save must read its copied files again. See `copy_changes`.
-        fingerprint: home_equals_draft.then_some(draft.fingerprint),
+        fingerprint: home_equals_draft.then_some(fingerprint),
     };
     Ok(Outcome {
         mark,
@@ -121,7 +160,9 @@ pub(crate) fn run(home: &Home, job: &Job, max_copy_bytes: u64, is_last: bool) ->
         } else {
             changes.names.join(", ")
         },
-        skipped: changes.skipped.map(|error| error.to_string()),
+        skipped: changes.skipped.describe(),
+        has_read_errors: changes.skipped.has_read_errors,
+        used_bytes: draft.stored_bytes + save.repository.index_bytes()?,
     })
 }
 
@@ -136,6 +177,9 @@ struct Draft {
     snapshot: Snapshot,
     stamps: HashSet<Stamp>,
     fingerprint: u128,
+    blobs: Blobs,
+    /// Space that these take in their packs.
+    stored_bytes: u64,
 }
 
 /// Difference between a home and a draft.
@@ -145,8 +189,7 @@ struct Changes {
     bytes: u64,
     /// Paths of the first changed files.
     names: Vec<String>,
-    /// First entry that cannot be saved.
-    skipped: Option<Error>,
+    skipped: Skipped,
 }
 
 impl Changes {
@@ -171,7 +214,7 @@ impl Save<'_> {
         let mut parent = parent.cloned();
         for _ in 0..MAX_ATTEMPTS_PER_PASS {
             let unreadable = self.home.unreadable.lock().len();
-            let draft = self.write(parent.as_ref(), &|| self.read_entries())?;
+            let draft = self.write(parent.as_ref().as_slice(), &|| self.read_entries())?;
             if self.home.unreadable.lock().len() == unreadable {
                 return Ok(draft);
             }
@@ -239,7 +282,7 @@ impl Save<'_> {
         }
 
         let frozen = Arc::new(frozen);
-        let merged = self.write(Some(&draft.snapshot), &|| frozen_entries(draft, frozen.clone()))?;
+        let merged = self.write(&[&draft.snapshot], &|| frozen_entries(draft, frozen.clone()))?;
         Ok(Some(merged))
     }
 
@@ -276,32 +319,16 @@ impl Save<'_> {
     ///
     /// If a chunk equals the list of a folder, `rustic_core` 0.13 may store only one of them. A file with `{"nodes":[]}` and an
     /// empty folder are enough. A second attempt adds the other one.
-    fn write(&self, parent: Option<&Snapshot>, entries: &dyn Fn() -> Entries) -> Result<Draft> {
+    fn write(&self, parents: &[&Snapshot], entries: &dyn Fn() -> Entries) -> Result<Draft> {
         let attempt = || -> Result<Draft> {
             let count = Arc::new(AtomicUsize::new(0));
             let counter = count.clone();
             let entries = entries().inspect(move |_| _ = counter.fetch_add(1, Ordering::Relaxed));
-            let snapshot = self.repository.write(parent, entries)?;
-
-            let mut stamps = HashSet::new();
-            let mut fingerprint = 0_u128;
-            for entry in snapshot.entries() {
-                let entry = entry?;
-                let stamp = entry.stamp();
-                stamps.insert(stamp);
-                fingerprint = fingerprint.wrapping_add(stamp);
-                self.home.pipe.advance(0)?;
-                // Fails if the index lacks a chunk.
-                snapshot.length(&entry.node)?;
-            }
-            if stamps.len() != count.load(Ordering::Relaxed) {
+            let draft = self.read_back(self.repository.write(parents, entries)?)?;
+            if draft.stamps.len() != count.load(Ordering::Relaxed) {
                 return Err(Error::Incomplete);
             }
-            Ok(Draft {
-                snapshot,
-                stamps,
-                fingerprint,
-            })
+            Ok(draft)
         };
 
         if let Ok(draft) = attempt() {
@@ -310,6 +337,81 @@ impl Save<'_> {
         // Do not retry if the whole job has failed.
         self.home.pipe.check()?;
         attempt()
+    }
+
+    /// Reads the folders of a snapshot. Fails if the index lacks a chunk.
+    fn read_back(&self, snapshot: Snapshot) -> Result<Draft> {
+        let mut stamps = HashSet::new();
+        let mut fingerprint = 0_u128;
+        let mut blobs = Blobs::from([(BlobType::Tree, *snapshot.root())]);
+        for entry in snapshot.entries() {
+            let entry = entry?;
+            let stamp = entry.stamp();
+            stamps.insert(stamp);
+            fingerprint = fingerprint.wrapping_add(stamp);
+            self.home.pipe.advance(0)?;
+            let node = &entry.node;
+            snapshot.length(node)?;
+            blobs.extend(node.content.iter().flatten().map(|id| (BlobType::Data, **id)));
+            blobs.extend(node.subtree.map(|id| (BlobType::Tree, *id)));
+        }
+        let stored = blobs.iter().map(|(kind, id)| snapshot.stored_bytes(*kind, *id));
+        Ok(Draft {
+            stored_bytes: stored.sum::<Result<_>>()?,
+            snapshot,
+            stamps,
+            fingerprint,
+            blobs,
+        })
+    }
+
+    /// Adds the versions that the base has of the skipped entries. Returns `None` if it has none, or if a restore would then
+    /// exceed the limits of a home.
+    fn keep_unreadable(&self, draft: &Draft, base: &Snapshot, skipped: &Skipped) -> Result<Option<Draft>> {
+        if skipped.count == 0 {
+            return Ok(None);
+        }
+        // The draft is from another walk, so it may have such an entry, or lack its folder.
+        let wanted_folders: HashSet<_> = skipped.paths.iter().filter_map(|path| path.parent()).collect();
+        let mut folders = HashSet::from([PathBuf::new()]);
+        let mut missing = skipped.paths.clone();
+        let mut budget = self.home.budget;
+        for entry in draft.snapshot.entries() {
+            let Entry { path, node } = entry?;
+            budget.add(&path, node.meta.size)?;
+            missing.remove(&path);
+            if node.is_dir() && wanted_folders.contains(path.as_path()) {
+                folders.insert(path);
+            }
+        }
+        missing.retain(|path| path.parent().is_some_and(|folder| folders.contains(folder)));
+
+        let missing = Arc::new(missing);
+        let kept = || {
+            let missing = missing.clone();
+            base.entries()
+                .filter_ok(move |entry| entry.path.ancestors().any(|path| missing.contains(path)))
+        };
+        let entries_of_draft = budget.entries;
+        for entry in kept() {
+            let Entry { path, node } = entry?;
+            self.home.pipe.advance(0)?;
+            if budget.add(&path, node.meta.size).is_err() {
+                return Ok(None);
+            }
+        }
+        if budget.entries == entries_of_draft {
+            return Ok(None);
+        }
+
+        let entries = || {
+            let without_content = |entry| (entry, None);
+            merge(
+                draft.snapshot.entries().map_ok(without_content),
+                kept().map_ok(without_content),
+            )
+        };
+        self.write(&[&draft.snapshot, base], &entries).map(Some)
     }
 }
 
@@ -322,11 +424,17 @@ fn frozen_entries(draft: &Draft, frozen: Arc<Frozen>) -> Entries {
         .entries()
         .filter_ok(move |entry| frozen.unchanged.contains(&entry.stamp()))
         .map_ok(|entry| (entry, None));
-    Box::new(
-        unchanged.merge_by(copies, |unchanged, copy| match (unchanged, copy) {
-            (Ok((unchanged, _)), Ok((copy, _))) => unchanged.path < copy.path,
-            // Reading the draft has failed. Pass the error on at once.
-            _ => true,
-        }),
-    )
+    merge(unchanged, copies)
+}
+
+/// Merges entries that are sorted by path.
+fn merge(
+    left: impl Iterator<Item = Result<(Entry, Content)>> + Send + 'static,
+    right: impl Iterator<Item = Result<(Entry, Content)>> + Send + 'static,
+) -> Entries {
+    Box::new(left.merge_by(right, |left, right| match (left, right) {
+        (Ok((left, _)), Ok((right, _))) => left.path < right.path,
+        // Pass an error on at once.
+        _ => left.is_err(),
+    }))
 }

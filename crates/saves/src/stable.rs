@@ -17,6 +17,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use rustix::fs::{SeekFrom, seek, syncfs};
+use rustix::io::Errno;
 
 use crate::entry::Entry;
 use crate::error::At as _;
@@ -26,6 +27,9 @@ use crate::walk::Home;
 const TICK: Duration = Duration::from_millis(20);
 /// After this many files, one sync of the file system is faster than one for each file.
 const MAX_SINGLE_SYNCS: usize = 256;
+
+/// Size from which the holes of a file are not read. Finding them takes a system call for each read.
+const MIN_SPARSE_BYTES: u64 = 16 << 20;
 
 /// Opens the files of one pass over a home.
 pub(crate) struct StableReads {
@@ -57,6 +61,8 @@ impl StableReads {
             reads: self.clone(),
             path: entry.path.clone(),
             file: file.take(entry.node.meta.size),
+            size: entry.node.meta.size,
+            hole_bytes: 0,
             unstable_since: entry.node.meta.ctime,
         })
     }
@@ -98,6 +104,9 @@ struct Reader {
     reads: Arc<StableReads>,
     path: PathBuf,
     file: io::Take<File>,
+    size: u64,
+    /// Rest of the hole at the current position. The position of `file` is already behind it.
+    hole_bytes: u64,
     /// Change time of the file, until the first read.
     unstable_since: Option<Timestamp>,
 }
@@ -107,7 +116,35 @@ impl Reader {
         if let Some(changed_at) = self.unstable_since.take() {
             self.reads.stabilize(self.file.get_ref(), changed_at)?;
         }
-        self.file.read(buffer)
+        if self.hole_bytes == 0 && self.size >= MIN_SPARSE_BYTES {
+            self.skip_hole()?;
+        }
+        if self.hole_bytes == 0 {
+            return self.file.read(buffer);
+        }
+        let length = buffer
+            .len()
+            .min(usize::try_from(self.hole_bytes).unwrap_or(usize::MAX));
+        buffer[..length].fill(0);
+        self.hole_bytes -= length as u64;
+        Ok(length)
+    }
+
+    /// Moves behind a hole at the current position. Reading that would push other files out of the page cache.
+    fn skip_hole(&mut self) -> io::Result<()> {
+        let remaining = self.file.limit();
+        let position = self.size - remaining;
+        let file = self.file.get_mut();
+        let data = match seek(&*file, SeekFrom::Data(position)) {
+            Ok(data) => data,
+            // Only a hole follows, or the file has shrunk.
+            Err(Errno::NXIO) => file.seek(io::SeekFrom::End(0))?,
+            // The file system does not tell.
+            Err(_) => return Ok(()),
+        };
+        self.hole_bytes = data.saturating_sub(position).min(remaining);
+        self.file.set_limit(remaining - self.hole_bytes);
+        Ok(())
     }
 }
 

@@ -30,6 +30,10 @@ use crate::protocol::{Job, Mark};
 /// A program that has a lease on a file gets one second to release it. A blocking call would wait for 45.
 const LEASE_ATTEMPTS: usize = 50;
 const LEASE_INTERVAL: Duration = Duration::from_millis(20);
+/// Limit of the skipped entries that keep their last saved versions. A folder with all below it is one entry.
+const MAX_SKIPPED: usize = MAX_FOLDER_ENTRIES;
+/// Length from which the list of skipped entries names no further one. The log cuts longer texts.
+const MAX_SKIPPED_TEXT_BYTES: usize = 700;
 /// Unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;
 const READABLE_BY_ALL: u32 = 0o444;
@@ -79,7 +83,7 @@ impl Home {
             home: self.clone(),
             levels: Vec::new(),
             has_missed: false,
-            skipped: None,
+            skipped: Skipped::default(),
             used_bytes: 0,
             linked: HashSet::new(),
         }
@@ -124,13 +128,56 @@ pub(crate) struct Scan {
     pub(crate) entries: u64,
     /// Latest change time of any entry.
     pub(crate) changed_at: Option<Timestamp>,
-    /// First entry that cannot be saved.
-    pub(crate) skipped: Option<Error>,
+    pub(crate) skipped: Skipped,
 }
 
 impl Scan {
     pub(crate) fn equals(&self, mark: &Mark) -> bool {
         self.fingerprint.is_some() && self.fingerprint == mark.fingerprint
+    }
+}
+
+/// Entries that cannot be saved.
+#[derive(Default)]
+pub(crate) struct Skipped {
+    /// The first [`MAX_SKIPPED`] of them.
+    pub(crate) paths: HashSet<PathBuf>,
+    pub(crate) count: usize,
+    pub(crate) has_read_errors: bool,
+    /// Errors of the first ones.
+    text: String,
+    named: usize,
+}
+
+impl Skipped {
+    fn add(&mut self, path: PathBuf, error: &Error) {
+        self.count += 1;
+        self.has_read_errors |= matches!(
+            error,
+            Error::File {
+                is_read_error: true,
+                ..
+            }
+        );
+        if self.paths.len() < MAX_SKIPPED {
+            self.paths.insert(path);
+        }
+        if self.text.len() < MAX_SKIPPED_TEXT_BYTES {
+            if self.named > 0 {
+                self.text += "; ";
+            }
+            self.text += &error.to_string();
+            self.named += 1;
+        }
+    }
+
+    /// Returns a text for the owner, or `None` if there are none.
+    pub(crate) fn describe(&self) -> Option<String> {
+        match self.count {
+            0 => None,
+            count if count == self.named => Some(self.text.clone()),
+            count => Some(format!("{count} entries, among them {}", self.text)),
+        }
     }
 }
 
@@ -223,7 +270,7 @@ pub(crate) struct Walk {
     used_bytes: u64,
     /// Inodes of the visited files that have several names.
     linked: HashSet<u64>,
-    skipped: Option<Error>,
+    skipped: Skipped,
 }
 
 /// Folder that a walk has entered.
@@ -254,13 +301,11 @@ impl Walk {
             };
             let path = level.path.join(&name);
             let folder = level.folder.clone();
-            match self.visit(&folder, &name, path) {
+            match self.visit(&folder, &name, &path) {
                 Ok(Some(found)) => return Ok(Some(found)),
                 Ok(None) => self.has_missed = true,
                 // Skip an entry that cannot be saved, so that the others still are.
-                Err(error) => {
-                    self.skipped.get_or_insert(error);
-                }
+                Err(error) => self.skipped.add(path, &error),
             }
             self.home.pipe.advance(0)?;
         }
@@ -268,24 +313,24 @@ impl Walk {
     }
 
     /// Returns an entry, and enters it if it is a folder. Returns `None` if it has vanished. An error leaves the walk as it was.
-    fn visit(&mut self, folder: &Handle, name: &OsStr, path: PathBuf) -> Result<Option<Found>> {
-        if let Some(error) = self.home.unreadable.lock().get(&path) {
+    fn visit(&mut self, folder: &Handle, name: &OsStr, path: &Path) -> Result<Option<Found>> {
+        if let Some(error) = self.home.unreadable.lock().get(path) {
             return Err(error.clone());
         }
-        let Some((handle, stat)) = folder.find(name).at(&path)? else {
+        let Some((handle, stat)) = folder.find(name).at(path)? else {
             return Ok(None);
         };
         let handle = Arc::new(handle);
-        let node = handle.describe(name, &stat).at(&path)?;
+        let node = handle.describe(name, &stat).at(path)?;
 
         // Count on a copy, so that a skipped entry uses none of the budget.
         let mut budget = self.home.budget;
-        budget.add(&path, node.meta.size)?;
+        budget.add(path, node.meta.size)?;
         if node.is_dir() {
-            self.enter(path.clone(), handle.clone())?;
+            self.enter(path.to_owned(), handle.clone())?;
         } else if stat.mode() & READABLE_BY_ALL != READABLE_BY_ALL {
             // The file may be unreadable. Try it now: each walk must skip the same entries, whether it reads them or not.
-            handle.open(&mut node.clone()).at(&path)?;
+            handle.open(&mut node.clone()).at(path)?;
         }
         self.home.budget = budget;
 
@@ -294,7 +339,10 @@ impl Walk {
             self.used_bytes += stat.len().min(stat.blocks().max(1) * STAT_BLOCK_BYTES);
         }
         Ok(Some(Found {
-            entry: Entry { path, node },
+            entry: Entry {
+                path: path.to_owned(),
+                node,
+            },
             handle,
         }))
     }

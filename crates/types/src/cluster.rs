@@ -35,10 +35,13 @@ pub struct Cluster {
     /// Problems that the caller may see, the most severe first.
     #[serde(default)]
     pub problems: Vec<ClusterProblem>,
-    /// Number of machines that can be destroyed now, without the loss of the quorum or of a save. Does not cover the homes that
-    /// are not saved, or that a problem names.
+    /// Number of machines that can be destroyed now. The quorum and all saves remain, each home loses at most the changes of three
+    /// save intervals, and the other machines have room for the homes. Does not cover `exceptedHomes` and `unsavedHomes`.
     #[serde(default)]
     pub failure_tolerance: usize,
+    /// Number of saved homes that would lose more, because of their files or their owner's quota. Problems name them.
+    #[serde(default)]
+    pub excepted_homes: usize,
     /// Number of persistent homes that are neither saved nor on shared storage.
     #[serde(default)]
     pub unsaved_homes: usize,

@@ -18,7 +18,9 @@ use crate::stream::{StreamId, StreamTarget};
 use crate::{ClusterId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, SessionName, StartId};
 
 pub use crate::home::HomeReport;
-pub use command::{CommandFrame, Exclusive, RemoveHome, SessionTarget, StartSession, StopSession};
+pub use command::{
+    CommandFrame, Exclusive, RemoveHome, SessionTarget, StartSession, StopSession, WakeSession,
+};
 pub use parse::{Envelope, FrameError};
 pub use report::{Ack, Complete, DiskReport, Exit, FailedFrame, HomeSize, Homes, Progress, SessionReport};
 

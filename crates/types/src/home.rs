@@ -34,7 +34,7 @@ pub struct Home {
     pub storage: Option<String>,
     /// Session that uses it; `null` if none does, and in events.
     pub session: Option<SessionName>,
-    /// Size in bytes at the end of its last session, or else at its last save; `null` if it was not measured yet.
+    /// Size in bytes at its last save, or else at the end of its last session; `null` if it was not measured yet.
     #[serde(default)]
     pub bytes: Option<u64>,
     /// Time at which the cluster recorded it.
@@ -66,6 +66,11 @@ pub struct HomeSaves {
     pub transfer: Option<String>,
     /// Reason why the last save or restore has failed; `null` after a success.
     pub save_error: Option<String>,
+    /// Entries that the last save could not read, with the reasons; `null` if it has all.
+    pub skipped: Option<String>,
+    /// Texts about lost and rescued work, oldest first. They stay until `DELETE /homes/{name}/notices`.
+    #[serde(default)]
+    pub notices: Vec<String>,
 }
 
 /// A named save of a home.
@@ -81,7 +86,7 @@ pub struct Snapshot {
     pub bytes: u64,
     /// `false` if the files are from different moments, which can break a database.
     pub exact: bool,
-    /// `true` if it lacks files that could not be saved.
+    /// `true` if it lacks files that could not be read, or has earlier versions of them.
     #[serde(default)]
     pub partial: bool,
     /// `true` if no store that is online has it without damage. Always `false` in events.

@@ -4,6 +4,7 @@
 //! [`JobReport`]. The cluster derives list and job from its current state, so a lost message only causes a repetition.
 
 use std::fmt;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -16,8 +17,8 @@ pub mod plan;
 
 /// Maximum size of a file of a repository. Most have 4 MiB, but the list of a folder is never split.
 pub const MAX_FILE_BYTES: u32 = 64 << 20;
-/// Stored bytes after which any job reports them. They then count against the quota, also for parallel jobs and if this one is lost.
-pub const MAX_UNREPORTED_BYTES: u64 = 32 << 20;
+/// Intervals of changes that the loss of a machine may cost. A home with older changes that are not saved is *behind*.
+pub const MAX_UNSAVED_INTERVALS: u32 = 3;
 /// First byte of the stream of an export that has begun, and of one that has failed before that.
 pub const EXPORT_FOLLOWS: u8 = b'+';
 /// See [`EXPORT_FOLLOWS`].
@@ -57,6 +58,17 @@ pub struct HomeWork {
     pub requested: Revision,
     /// `true` if a snapshot or a stopped session waits for the job. It then overtakes the others.
     pub awaited: bool,
+    /// `true` if a loss would restore the last exact save, so that other saves do not keep the home from falling behind.
+    pub needs_exact: bool,
+    /// `true` if the cluster has recorded that the home is behind.
+    pub behind: bool,
+}
+
+impl HomeWork {
+    /// Returns the age of unsaved changes from which the home is behind.
+    pub fn max_unsaved(&self) -> Duration {
+        Duration::from_millis(self.interval_ms).saturating_mul(MAX_UNSAVED_INTERVALS)
+    }
 }
 
 /// Body of `POST /agents/{id}/homes/jobs`.
@@ -113,6 +125,8 @@ pub struct HomeJob {
     pub exclude: Vec<String>,
     /// Limit of the summed lengths of all files.
     pub max_bytes: u64,
+    /// Bytes that the stores and the quota can still take; `null` without a limit. An upload of all files begins only if it fits.
+    pub room: Option<u64>,
     /// `true` if a user or a move waits for the job. It then runs with normal priority, and reports its progress.
     pub urgent: bool,
 }
@@ -124,8 +138,10 @@ pub struct HomeJob {
 pub enum Duty {
     /// Save the home.
     Save {
-        /// Previous save in this repository.
+        /// Previous save in this repository, or in its base.
         base: Option<SaveId>,
+        /// Take only the well-used packs of the base, and store the used rest again.
+        compact: bool,
         /// Begin only when no program uses the home.
         last: bool,
         /// Read the whole save back, because the files are about to be overwritten.
@@ -174,6 +190,11 @@ impl RepositoryId {
         let id = self.as_str();
         id.match_indices('-').nth(1).map_or(id, |(end, _)| &id[..end])
     }
+
+    /// Returns the revision at which the repository was created, which follows the series in its id.
+    pub fn created(&self) -> Option<Revision> {
+        self.as_str().split('-').nth(2)?.parse().ok()
+    }
 }
 
 /// A repository with its password.
@@ -187,6 +208,8 @@ pub struct RepositoryKey {
     /// List of the files of its last save; `null` before the first one.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub list: Option<FileName>,
+    /// Repository from which the first save can read and take files; `null` after that save, or if it uploads all files.
+    pub base: Option<RepositoryId>,
 }
 
 // Not derived, so that the password does not appear in logs.
@@ -207,8 +230,6 @@ pub struct JobReport {
     pub ticket: Revision,
     /// Repository of the job.
     pub repository: Option<RepositoryId>,
-    /// Bytes that the job has added to the repository since its last report.
-    pub stored_bytes: u64,
     /// List of the files that a new save has added, which the agent has stored last; otherwise `null`.
     #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub list: Option<FileName>,
@@ -234,18 +255,25 @@ pub enum JobResult {
         save: SaveId,
         /// Size of its files, without holes and further names of a file.
         bytes: u64,
+        /// Bytes of the repository that it needs.
+        used: u64,
         /// `true` if all files are from one moment.
         exact: bool,
+        /// `true` if the home is not behind with this save.
+        recent: bool,
         /// As in the duty.
         last: bool,
         /// Some of the files that were changing, if the save is not exact.
         #[serde(default)]
         changing: String,
-        /// First file that could not be saved, with the reason; `null` if the save has all.
+        /// Entries that could not be read, with the reasons; `null` if the save has all.
         skipped: Option<String>,
+        /// `true` if the disk has failed to read one of them.
+        #[serde(rename = "readErrors")]
+        read_errors: bool,
     },
-    /// The home may have changes that are older than three intervals and not saved. Belongs to no job.
-    Late,
+    /// The home may have changes that are three intervals old, and that a loss would not restore. Belongs to no job.
+    Behind,
     /// The copy equals the save, durably.
     Restored,
     /// The agent has no copy, a part of one, or an outdated one.

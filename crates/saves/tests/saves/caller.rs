@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use regent_linux::files::removal::empty_folder;
-use regent_saves::protocol::{self, Job, Mark, Outcome, Reply, Request, Task};
+use regent_saves::protocol::{self, Fork, Job, Mark, Outcome, Reply, Request, SaveSettings, Task};
 use tempfile::TempDir;
 
 use crate::trees;
@@ -27,10 +27,10 @@ impl Caller {
 
     pub(crate) fn below(parent: &Path, script: &str) -> Self {
         let job = Job {
-            task: Task::Save {
+            task: Task::Save(SaveSettings {
                 max_copy_bytes: 16 << 20,
-                is_last: false,
-            },
+                ..SaveSettings::default()
+            }),
             password: PASSWORD.to_owned(),
             base: None,
             uploaded: Vec::new(),
@@ -73,6 +73,26 @@ impl Caller {
             "{outcome:?}"
         );
         outcome.mark
+    }
+
+    /// Saves `home` into a new `store` that is a fork of the current one. Writes the bytes that it does not
+    /// share to the file `added`, and deletes the base.
+    pub(crate) fn fork(
+        &self,
+        base: Mark,
+        how: Fork,
+        room: Option<u64>,
+        hook: impl Hook,
+    ) -> Result<Outcome, String> {
+        fs::rename(self.path("store"), self.path("base")).unwrap();
+        let settings = SaveSettings {
+            fork: Some(how),
+            room,
+            ..SaveSettings::default()
+        };
+        let outcome = self.run("home", Task::Save(settings), Some(base), hook);
+        self.sh("find ../store -type f -links 1 -exec cat {} + | wc -c > ../added; rm -r ../base");
+        outcome
     }
 
     /// Saves `home` several times, while a thread repeats a change with rising numbers.
@@ -157,7 +177,12 @@ impl Caller {
     fn answer(&self, request: Request, body: &[u8]) -> (Reply, Vec<u8>) {
         match request {
             Request::Get { name, range } => {
-                fs::read(self.path("store").join(name)).map_or((Reply::No, Vec::new()), |file| {
+                let own = fs::read(self.path("store").join(&name));
+                let file = own.or_else(|error| match name.as_str() {
+                    "config" => Err(error),
+                    _ => fs::read(self.path("base").join(&name)),
+                });
+                file.map_or((Reply::No, Vec::new()), |file| {
                     let (offset, length) = range.unwrap_or((0, u32::MAX));
                     let rest = file.get(offset as usize..).unwrap_or_default();
                     (Reply::Yes, rest[..rest.len().min(length as usize)].to_vec())
@@ -166,6 +191,12 @@ impl Caller {
             Request::Put(name) => {
                 self.put(&name, body);
                 (Reply::Yes, Vec::new())
+            }
+            Request::Take(name) => {
+                let path = self.path("store").join(&name);
+                fs::create_dir_all(path.parent().unwrap()).unwrap();
+                let taken = fs::hard_link(self.path("base").join(name), path);
+                (taken.map_or(Reply::No, |()| Reply::Yes), Vec::new())
             }
             Request::Output => {
                 let archive = fs::File::options()

@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
 
-use regent_saves::protocol::{Reply, Request, Task};
+use regent_saves::protocol::{Reply, Request, SaveSettings, Task};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 use crate::caller::{Caller, ends_pass};
@@ -42,10 +42,10 @@ fn save_without_a_whole_freeze_is_not_exact() {
         (1 << 20, Some(&Request::Freeze), &[Request::Freeze, Request::Thaw]),
         (1, Some(&Request::Freeze), &[]),
     ] {
-        caller.job.task = Task::Save {
+        caller.job.task = Task::Save(SaveSettings {
             max_copy_bytes,
-            is_last: false,
-        };
+            ..SaveSettings::default()
+        });
         let mut seen = Vec::new();
         let outcome = caller.try_save(None, |request| {
             if ends_pass(request) {
@@ -126,10 +126,10 @@ fn second_write_to_a_mapped_page_is_saved() {
 
 fn save_mapped_page(folder: &str, is_last: bool) {
     let mut caller = Caller::below(folder.as_ref(), "truncate -s 4096 mapped");
-    caller.job.task = Task::Save {
-        max_copy_bytes: 0,
+    caller.job.task = Task::Save(SaveSettings {
         is_last,
-    };
+        ..SaveSettings::default()
+    });
     let script = "import mmap, os\npage = mmap.mmap(os.open('mapped', os.O_RDWR), 0)\nfor page[0] in range(1, 9): input('\\n')";
     let mut program = Python::start(&caller, script);
     let first = caller.save(None);

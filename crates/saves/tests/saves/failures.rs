@@ -73,6 +73,34 @@ fn unreadable_entry_is_named_and_the_rest_is_saved() {
     }
 }
 
+/// Regression: two folders that had become unreadable were missing after the next restore, and only one was named.
+#[test]
+fn unreadable_entries_keep_their_last_versions() {
+    let caller = Caller::new("mkdir -p one two/below; echo 1 | tee one/a two/below/b file other");
+    let mut rights = capabilities(None).unwrap();
+    rights.effective = CapabilitySet::empty();
+    set_capabilities(None, rights).unwrap();
+    let mut base = caller.save(None);
+    caller.sh("echo 2 > file; chmod 0 one two file");
+    for round in ["3", "4"] {
+        caller.sh(&format!("echo {round} > other"));
+        let saved = caller.try_save(Some(base), |_| None).unwrap();
+        let skipped = saved.skipped.unwrap();
+        assert!(
+            ["~/one", "~/two", "~/file"]
+                .iter()
+                .all(|name| skipped.contains(name)),
+            "{skipped}"
+        );
+        base = saved.mark;
+        caller.restore(base, None);
+        assert_eq!(
+            caller.sh("cd ../other; cat one/a two/below/b file other"),
+            format!("1\n1\n1\n{round}\n")
+        );
+    }
+}
+
 #[test]
 fn damage_to_any_file_fails_the_restore() {
     let caller = Caller::new("echo 1 > a");

@@ -5,6 +5,7 @@
 mod caller;
 mod changing;
 mod failures;
+mod forks;
 mod hostile;
 mod round_trips;
 mod trees;

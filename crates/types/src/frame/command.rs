@@ -139,6 +139,24 @@ pub struct StopSession {
     pub grace_ms: Option<u64>,
 }
 
+/// Payload of `wake_session`. The agent checks the home as for a [start](StartSession).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct WakeSession {
+    /// Start to continue.
+    #[serde(flatten)]
+    pub target: SessionTarget,
+    /// Home of the session.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home_id: Option<HomeId>,
+    /// See [`StartSession::home_origin`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home_origin: Option<crate::Revision>,
+    /// See [`StartSession::home_assignment`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub home_assignment: Option<crate::Revision>,
+}
+
 /// Payload of `remove_home`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

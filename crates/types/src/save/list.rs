@@ -54,6 +54,11 @@ impl FileName {
         FileHash::new(self.as_str().rsplit_once('/')?.1).ok()
     }
 
+    /// Returns true for a pack or an index file. Only those can be in several repositories.
+    pub fn is_shareable(&self) -> bool {
+        self.as_str().starts_with("data/") || self.as_str().starts_with("index/")
+    }
+
     /// Returns true for a [`FileList`].
     pub fn is_list(&self) -> bool {
         self.as_str().starts_with("lists/")

@@ -27,6 +27,7 @@ pub enum Plan<'a> {
     /// Save the copy.
     Save {
         base: Option<&'a SaveId>,
+        compact: bool,
         last: bool,
         verify: bool,
     },
@@ -51,8 +52,14 @@ impl Duty {
         let is_current = copy.is_some_and(|copy| copy.is_current);
         match self {
             Self::Save { .. } if !is_current => Plan::Report(JobResult::Missing),
-            Self::Save { base, last, verify } => Plan::Save {
+            Self::Save {
+                base,
+                compact,
+                last,
+                verify,
+            } => Plan::Save {
                 base: base.as_ref(),
+                compact: *compact,
                 last: *last,
                 verify: *verify,
             },
