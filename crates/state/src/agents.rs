@@ -18,6 +18,7 @@ use crate::leases::queue;
 use crate::limits::{MAX_AGENTS, cut};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{self, Permission};
+use crate::record::Disk;
 use crate::record::{
     Agent, Audience, Capabilities, Capacity, Connection, HomeState, Labels, Lease, RenewedBy, Scheduling,
     SessionState, SetByOperator, Subject, Usage, WaiterLocation,
@@ -209,6 +210,7 @@ fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
         capabilities: Capabilities::default(),
         problem: None,
         is_low_on_disk: false,
+        disk: None,
         missing: BTreeSet::new(),
         is_shutting_down: false,
     }
@@ -297,6 +299,17 @@ fn require_no_homes(state: &State, id: &AgentId) -> Result<(), Rejection> {
             "agent {id} has {kept} persistent homes or homes of sleeping sessions; see `regent home list --agent {id}`. \
              A drain, or `regent agent lost`, moves those that are saved: try again once they have moved. Delete those that \
              stay, or leave them behind with `regent agent delete {id} --force`"
+        )));
+    }
+
+    let set_aside = state
+        .saved_homes_on(id)
+        .find(|home| home.saves.is_set_aside_on(id));
+    if let Some(home) = set_aside {
+        return Err(Rejection::WrongState(format!(
+            "agent {id} keeps the former folder of home {} (id {}) of {}, because no save has some of its files. Make those \
+             readable or delete them, or leave them behind with `regent agent delete {id} --force`: {}",
+            home.record.name, home.record.id, home.record.user, home.saves.jobs.errors[id]
         )));
     }
 
@@ -702,6 +715,14 @@ pub(crate) fn health(
     agent.is_low_on_disk = is_low_on_disk;
     agent.missing.clone_from(missing);
     txn.put_with_reason(EventKind::AgentUpdated, agent, reason);
+    Ok(Outcome::Done)
+}
+
+/// Records the space on the disk of an agent.
+pub(crate) fn disk(txn: &mut Txn<'_>, id: &AgentId, epoch: Epoch, disk: Disk) -> Applied {
+    let mut agent = find_led_by(txn, id, epoch)?;
+    agent.disk = Some(disk);
+    txn.put_without_event(agent);
     Ok(Outcome::Done)
 }
 

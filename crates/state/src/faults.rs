@@ -70,6 +70,12 @@ pub enum HomeFault {
     RevertShortensHistory,
     /// A restored cluster trusts its backup.
     ManifestsIgnored,
+    /// A home whose saves fail or hang counts as protected.
+    AgeIgnored,
+    /// The failure tolerance, second copies and rotations do not ask whether the disks have room.
+    RoomIgnored,
+    /// A store deletes a repository from which a fork is still taking files.
+    BaseDeletedEarly,
 }
 
 impl Fault {

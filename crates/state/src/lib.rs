@@ -23,6 +23,7 @@ mod agents;
 mod check;
 mod cluster;
 mod commands;
+mod disk;
 mod evaluate;
 pub mod event;
 #[doc(hidden)]
@@ -63,6 +64,7 @@ pub mod record {
     pub use crate::agents::record::*;
     pub use crate::cluster::record::*;
     pub use crate::commands::record::*;
+    pub use crate::disk::Disk;
     pub use crate::homes::record::*;
     pub use crate::homes::saves::moves::record::*;
     pub use crate::homes::saves::record::*;
@@ -86,8 +88,10 @@ pub use event::{Event, EventId};
 pub use homes::saves::SavedHome;
 pub use homes::saves::manifests::{Manifest, ManifestJob, ManifestRecords};
 pub use homes::saves::stores::awaited::WAITS_FOR_STORES;
+pub use homes::saves::stores::forks::Rekeying;
 pub use homes::saves::stores::mirrors::MirrorJob;
 pub use homes::saves::stores::placement::{Protection, StoreMap};
+pub use homes::saves::tolerance::Coverage;
 pub use level::{FIRST_LEVEL, UnsupportedLevel, check_level, supported_level};
 pub use limits::ENDED_RETENTION_MS;
 pub use members::MAX_MEMBERS;

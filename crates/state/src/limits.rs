@@ -215,13 +215,20 @@ pub const DEFAULT_SAVE_INTERVAL_MS: u64 = 300_000;
 pub const MIN_SAVE_INTERVAL_MS: u64 = 5_000;
 /// Maximum of the summed lengths of the files in a save. Holes count, so a sparse file cannot occupy an agent for hours.
 pub const MAX_SAVE_BYTES: u64 = 256 << 30;
-/// A home begins a new repository when the old one has this multiple of its size, so that most of it is garbage.
-pub const MAX_REPOSITORY_GROWTH: u64 = 4;
-/// Size in bytes with which a smaller home counts for that rule.
-pub const MIN_REPOSITORY_BYTES: u64 = 64 << 20;
-/// Multiple of a user's disk quota that her repositories can take. Homes that fill the quota need up to four for their current
-/// repositories, and as much for the previous ones.
+/// Unused bytes of a repository from which a fork is worth its job. That is the size of one pack.
+pub const MIN_UNUSED_BYTES: u64 = 4 << 20;
+/// Saves after which a home forks its repository in any case. Each adds about five files, which nodes list after each save.
+pub const MAX_REPOSITORY_SAVES: u32 = 2_000;
+/// Multiple of a user's disk quota that her repositories can take, with all history.
 pub const STORE_QUOTA_FACTOR: u64 = 10;
+/// Bytes that the repositories of a user can take however small her disk quota is.
+pub const MIN_STORE_QUOTA_BYTES: u64 = 640 << 20;
+/// Age up to which a home keeps its automatic saves although it is short of room.
+pub const MIN_HISTORY_MS: u64 = DAY_MS;
+/// Free space that saves leave on a disk, because the log may be on it: a tenth, and at most this many bytes.
+pub const MAX_STORE_RESERVE_BYTES: u64 = 4 << 30;
+/// Notices about lost and rescued work that a home keeps. One loss usually causes two.
+pub const MAX_HOME_NOTICES: usize = 4;
 /// Number of folder stores that have each repository.
 pub const MIRRORS: usize = 2;
 /// Time after which the repositories of an offline store get another one. A reboot must be shorter.

@@ -14,6 +14,7 @@ use regent_types::{
     ProviderName, ReplicaName, RepositoryId, Revision, SessionName, StoreId, TemplateName, TokenId, UserName,
 };
 
+use crate::disk::Disk;
 use crate::homes::saves::manifests::Manifest;
 use crate::level::LATEST_LEVEL;
 use crate::meta::{Caller, Idempotency, Leadership};
@@ -372,6 +373,13 @@ pub enum Operation {
         /// See [`Agent::missing`](crate::record::Agent::missing).
         missing: BTreeSet<String>,
     },
+    /// Records the space on the disk of an agent.
+    AgentDisk {
+        agent: AgentId,
+        /// Epoch of its leading connection.
+        epoch: Epoch,
+        disk: Disk,
+    },
     /// Ends the wait after a restore, because the old cluster and its lease holders have stopped.
     Unfreeze,
     /// Records the size of a home.
@@ -584,6 +592,7 @@ impl Operation {
                 is_low_on_disk,
                 missing,
             } => agents::health(txn, agent, *epoch, problem.as_deref(), *is_low_on_disk, missing),
+            Self::AgentDisk { agent, epoch, disk } => agents::disk(txn, agent, *epoch, *disk),
             Self::HomeMeasured {
                 agent,
                 epoch,

@@ -94,7 +94,7 @@ fn save(builder: &mut Builder, agent: &AgentId, home: HomeId) {
         home,
         ticket: job.ticket,
         repository: Some(repository.id.clone()),
-        stored_bytes: 1,
+        size: None,
         upload: Some(Upload {
             list: name(&format!("lists/{hash}")),
             previous: repository.head.list.clone(),
@@ -104,8 +104,11 @@ fn save(builder: &mut Builder, agent: &AgentId, home: HomeId) {
         result: JobResult::Saved {
             save: name(&hash),
             bytes: 1,
+            used: 1,
             exact: true,
             last: false,
+            recent: true,
+            read_errors: false,
             changing: String::new(),
             skipped: None,
         },

@@ -9,7 +9,7 @@ use regent_types::lease::MAX_TTL_MS;
 use regent_types::{AgentId, Epoch, FencingToken, NodeId, ReplicaName, Revision, TokenId};
 
 use crate::limits::{DEFAULT_HOST_TIMEOUT_MS, MIN_HOST_TIMEOUT_MS, SHUTDOWN_WAIT_MS};
-use crate::record::Audience;
+use crate::record::{Audience, Disk};
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline, Timestamp};
 use crate::usage::Usage;
@@ -79,6 +79,8 @@ pub struct Agent {
     pub problem: Option<String>,
     /// See [`Agent::is_broken`].
     pub is_low_on_disk: bool,
+    /// Fullest disk that its sessions use. `None` unless it can save homes, and the cluster has a store.
+    pub disk: Option<Disk>,
     /// Programs and local images that templates require, and that it does not have.
     pub missing: BTreeSet<String>,
     /// True from the announced shutdown of its machine until it has started again.

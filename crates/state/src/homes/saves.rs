@@ -10,6 +10,7 @@
 //! | `requests`, `snapshots` | requests of users; saves with a name |
 //! | `history`, `events` | the saves that are kept without a request; the names of changes |
 //! | `stores`, `quota` | repositories, the stores that have them, and their limit |
+//! | `tolerance` | the machines that can be lost, and the homes that this does not cover |
 //! | `manifests` | copies of the records in the stores, from which a restored cluster learns the later saves |
 //!
 //! An agent has at most one role for a home. The writer saves it, the *target* of a move restores it, and an agent with an *old
@@ -19,7 +20,7 @@
 //! | --- | --- |
 //! | *latest* | The newest one that was committed. |
 //! | *exact* | All its files are from one moment. |
-//! | *partial* | It lacks a file that could not be read. |
+//! | *partial* | It lacks an entry that could not be read, or has an earlier version of that. |
 //! | *final* | A move need not wait for another: it was made after the end of the program, or the writer was given up. |
 //! | *restore point* | The one to restore after a loss: the latest, or the newest exact one if the template requires that. |
 //!
@@ -31,7 +32,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use regent_types::save::MAX_UNREPORTED_BYTES;
 use regent_types::{AgentId, HomeId, Revision, TemplateName};
 
 use self::record::{Folder, OldCopy, SaveHistory, SaveJobs, SaveProfile, SaveRequests, Saves};
@@ -53,6 +53,7 @@ pub(crate) mod reports;
 pub(crate) mod requests;
 pub(crate) mod snapshots;
 pub(crate) mod stores;
+pub(crate) mod tolerance;
 
 /// A home that is saved.
 #[derive(Debug, Clone)]
@@ -134,11 +135,17 @@ impl State {
         if !is_wanted || !self.can_save_on(agent, !home.is_temporary()) {
             return None;
         }
+        // The home of a deleted template is saved only for a drain.
+        let rules = self
+            .save_rules(home)
+            .or_else(|| agent.is_draining().then(SaveRules::default));
+        let manifest = (self.template(&home.template).map(|template| &template.manifest))
+            .or(session.map(|session| &session.manifest));
         let profile = SaveProfile {
             is_container: agent.capabilities.isolation == Some(Isolation::Container),
             placement: session.map_or_else(Placement::default, |session| session.options.placement.clone()),
-            needs: self.template(&home.template)?.manifest.needs,
-            rules: self.save_rules(home).filter(|rules| !rules.is_disabled)?,
+            needs: manifest.map(|manifest| manifest.needs).unwrap_or_default(),
+            rules: rules.filter(|rules| !rules.is_disabled)?,
         };
         Some(Arc::new(Saves::new(home.id, agent.id.clone(), profile)))
     }
@@ -189,7 +196,7 @@ impl State {
         latest.is_some_and(|save| !self.is_intact(save))
     }
 
-    /// Returns why the loss of one more machine could cost more than the changes of one interval.
+    /// Returns why the loss of one more machine could cost more than the changes of three intervals.
     pub fn lack_of_protection(&self, saves: &Saves) -> Option<String> {
         if let Some(error) = saves.obstacle() {
             return Some(error.clone());
@@ -231,7 +238,7 @@ impl State {
             ));
         }
         saves
-            .lateness()
+            .shortfall()
             .or_else(|| self.failed_rescue(saves))
             .or_else(|| self.damaged_history(saves))
     }
@@ -289,9 +296,21 @@ impl Saves {
         }
     }
 
-    /// Notes a copy that its agent may delete only if it equals the last save that the writer has made or restored.
-    fn add_former_copy(&mut self, agent: AgentId, revision: Revision) {
-        self.add_old_copy(agent, OldCopy::Former(self.history.held.clone()), revision);
+    /// Notes the folder of the writer, which it may delete only if that equals the last save that it has made or restored.
+    fn add_former_copy(&mut self, writer: AgentId, revision: Revision) {
+        let copy = OldCopy::Former {
+            save: self.history.held.clone(),
+            is_known: true,
+        };
+        self.add_old_copy(writer, copy, revision);
+    }
+
+    /// Returns the state of a copy whose past the log does not know.
+    fn unknown_copy(&self) -> OldCopy {
+        OldCopy::Former {
+            save: self.history.held.clone(),
+            is_known: false,
+        }
     }
 
     /// Records that the writer does not have the current files. Its running saves can no longer commit.
@@ -326,8 +345,9 @@ impl Saves {
     /// Drops all assumptions about folders and jobs, because the former cluster may have used any copy since the backup.
     fn reset_after_restore(&mut self, revision: Revision) {
         self.set_target(None, revision);
+        let unknown = self.unknown_copy();
         for (_, copy) in self.old_copies.values_mut() {
-            *copy = OldCopy::Former(self.history.held.clone());
+            *copy = unknown.clone();
         }
         self.folder = if self.writer_has_files() {
             Folder::Changed
@@ -336,7 +356,7 @@ impl Saves {
         };
         self.is_abandoned = false;
 
-        // The former cluster may have continued or deleted the repository. Ask for a save into a new one.
+        // The former cluster may have continued or deleted the repository. Ask for a save into a fork.
         self.history.repository = None;
         self.requests.revert_to = None;
         self.requests.requested = revision;
@@ -349,15 +369,15 @@ impl Saves {
             self.transfer.save_changed(revision);
         }
 
-        // No further save can come. So the writer is not late, and an open request ends here.
-        if self.is_final() {
-            self.jobs.is_late = false;
-            if self.is_requested() {
-                self.requests.answered = revision;
-                self.requests.names.clear();
-                if old.is_requested() {
-                    self.requests.is_lost = true;
-                }
+        if self.folder != Folder::Changed {
+            self.jobs.is_behind = false;
+        }
+        // No further save can come, so an open request ends here.
+        if self.is_final() && self.is_requested() {
+            self.requests.answered = revision;
+            self.requests.names.clear();
+            if old.is_requested() {
+                self.requests.is_lost = true;
             }
         }
 
@@ -410,7 +430,7 @@ pub(crate) fn started(txn: &mut Txn<'_>, session: &Session) -> Option<String> {
 /// Lets an agent rescue a copy that the log did not know.
 pub(super) fn record_unknown_copy(txn: &mut Txn<'_>, saves: &Saves, agent: &AgentId) {
     change(txn, saves, |txn, saves| {
-        saves.add_former_copy(agent.clone(), txn.revision());
+        saves.add_old_copy(agent.clone(), saves.unknown_copy(), txn.revision());
     });
 }
 
@@ -451,13 +471,6 @@ pub(super) fn forget(txn: &mut Txn<'_>, id: HomeId) -> Vec<AgentId> {
     let Some(saves) = txn.state().saves(&id).cloned() else {
         return Vec::new();
     };
-    if let Some(current) = &saves.history.repository {
-        // A running save will never report its last upload. Count the most that it can have stored, because a copy of the home
-        // may keep the repository.
-        stores::update(txn, current, |repository| {
-            repository.bytes = repository.bytes.saturating_add(MAX_UNREPORTED_BYTES);
-        });
-    }
     stores::track(txn, id, &saves.repositories(), &BTreeSet::new(), 0);
     stores::delete_retired(txn, id);
     txn.remove::<Saves>(EventKind::HomeSavesDeleted, &id, "");

@@ -29,6 +29,7 @@ pub(crate) fn request_save(txn: &mut Txn<'_>, path: &HomePath, request: &SaveReq
     match request {
         SaveRequest::Save(name) => requests::save(txn, &home, name.as_ref())?,
         SaveRequest::DeleteSnapshot(name) => requests::delete_snapshot(txn, &home, name)?,
+        SaveRequest::DismissNotices => requests::dismiss_notices(txn, &home),
         SaveRequest::Revert(name) => revert(txn, &home, name)?,
         SaveRequest::Read(purpose) => {
             requests::read(txn, &home, purpose, fallback_reader(txn.state(), &home))?;

@@ -28,7 +28,7 @@ use regent_types::{AgentId, Revision};
 use super::exclusive::PreviousAgent;
 use super::lifecycle::{self, EndCause, StartCause};
 use super::loss_policy::{
-    is_restored_automatically, may_move_without_stop, may_write_to_folder, restorable_home,
+    gives_up_changes, is_restored_automatically, may_move_without_stop, may_write_to_folder, restorable_home,
 };
 use super::placement::{self, Demand};
 use super::requests::{self, SessionOperation, wrong_state};
@@ -73,11 +73,18 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
     let reason = format!("agent {id} has been offline for its host timeout");
     restore_elsewhere(txn, id, &reason);
 
-    // The homes of movable sessions stop waiting for a final save, so that they can follow their sessions.
+    // Homes stop waiting for a final save if their sessions do. A session that was moving is on another agent already.
+    let state = txn.state().clone();
     moves::abandon(txn, id, |home| {
-        (home.session.as_ref()).is_some_and(|session| {
-            session.options.is_movable() && !session.state.is_ending() && !may_write_to_folder(session)
-        })
+        let Some(session) = &home.session else {
+            return false;
+        };
+        // A sleeper can wait for the machine until its wake.
+        let can_wait = session.sleeps_without_agent() && !session.options.is_movable();
+        gives_up_changes(&state, session)
+            && !can_wait
+            && !session.state.is_ending()
+            && !may_write_to_folder(session)
     });
     for session in sessions_in(txn, id, |state| !state.is_final()) {
         let state = txn.state();
@@ -403,13 +410,14 @@ pub(crate) fn leave_unhealthy(txn: &mut Txn<'_>, session: &Session, agent: &Agen
     }
 }
 
-/// Returns the session that waits for this start, if [`replace_home`] may be applied to it: its home has a save, or the
+/// Returns the session that waits for this start or wake, if [`replace_home`] may be applied to it: its home has a save, or the
 /// session would also leave its files behind on a lost machine.
 pub(crate) fn may_replace_home(state: &State, command: &Command) -> Option<Arc<Session>> {
     let session = super::commands::waiting_session(state, command)?;
     let may_leave = session.options.is_movable() && !session.options.has_persistent_home();
     let can_go_on = may_leave || restorable_home(state, &session).is_some();
-    (can_go_on && matches!(command.payload, Payload::UseHome(_))).then_some(session)
+    let uses_home = matches!(command.payload, Payload::UseHome(_)) || command.action == Action::WakeSession;
+    (can_go_on && uses_home).then_some(session)
 }
 
 /// Starts a session after its agent has not found its home: from the last save, or else with a new home. The previous one is then

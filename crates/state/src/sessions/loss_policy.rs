@@ -4,6 +4,11 @@ use crate::homes::saves::SavedHome;
 use crate::record::{HostLostPolicy, Session, Sleep};
 use crate::state::State;
 
+/// Returns true if a session does not wait for the unsaved changes on a lost machine, wherever the session is by now.
+pub(super) fn gives_up_changes(state: &State, session: &Session) -> bool {
+    session.options.is_movable() || is_restored_automatically(state, session)
+}
+
 /// Returns true if a session has `onHostLost: restore`, and its last save lacks only the most recent changes.
 pub(crate) fn is_restored_automatically(state: &State, session: &Session) -> bool {
     let options = &session.options;
@@ -17,13 +22,7 @@ pub(crate) fn is_restored_automatically(state: &State, session: &Session) -> boo
     let Some(SavedHome { saves, .. }) = restorable_home(state, session) else {
         return false;
     };
-    // The writer's jobs were failing, so the last save may be old.
-    if saves.jobs.errors.contains_key(&saves.writer) {
-        return false;
-    }
-    saves
-        .restore_point()
-        .is_some_and(|save| Some(save) == saves.history.latest.as_ref() && state.is_intact(save))
+    !saves.is_behind() && saves.restore_point().is_some_and(|save| state.is_intact(save))
 }
 
 /// Returns true if the session moves although its agent has not confirmed the end of its program.

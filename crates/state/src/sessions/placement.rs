@@ -169,7 +169,10 @@ fn choose_target(
         {
             return Ok(target.id.clone());
         }
-        let chosen = choose_among(state, demand, &is_able);
+        // The figures for the disks are rough, so a restore is still tried if the home fits nowhere.
+        let has_room = |agent: &Agent| is_able(agent) && state.has_room_for_home(agent, saves);
+        let chosen =
+            choose_among(state, demand, &has_room).or_else(|_| choose_among(state, demand, &is_able));
         if chosen.is_ok() || avoided.is_empty() {
             return chosen;
         }
@@ -197,9 +200,7 @@ fn is_given_up(state: &State, writer: &Agent, demand: &Demand<'_>) -> bool {
         return true;
     }
     // Any other session, such as one that a drain has stopped, waits as long as it would have waited on the writer.
-    let is_restored =
-        session.sleeps_without_agent() && loss_policy::is_restored_automatically(state, session);
-    writer.is_lost && (session.options.is_movable() || is_restored)
+    writer.is_lost && loss_policy::gives_up_changes(state, session)
 }
 
 fn is_save_failing(saves: &Saves) -> bool {
@@ -248,11 +249,12 @@ pub(super) fn choose_for_home(state: &State, home: &SavedHome) -> Option<AgentId
         return Some(agent.id.clone());
     }
 
-    // Prefer agents without a failed restore, or else with the oldest failure; then the writer; then the fewest saved homes.
+    // Prefer agents without a failed restore, or else with the oldest failure; then the writer; then room; then the fewest saved homes.
     let rank = |agent: &&Arc<Agent>| {
         let failure = failed_targets.iter().position(|failed| *failed == agent.id);
         let homes = state.index.saves_of_agent.get(&agent.id).map(imbl::OrdSet::len);
-        (failure, agent.id != saves.writer, homes)
+        let lacks_room = !state.has_room_for_home(agent, saves);
+        (failure, agent.id != saves.writer, lacks_room, homes)
     };
     let best = state.agents().values().filter(is_able).min_by_key(rank)?;
     Some(best.id.clone())

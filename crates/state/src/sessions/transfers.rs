@@ -42,6 +42,8 @@ pub(crate) enum Step {
     DropFolder,
     /// Continues from an earlier save, because the current one is lost.
     Substitute(Save),
+    /// Drops the saves of a home, because no store has ever had their files.
+    ForgetSaves,
     /// Chooses another target. `None` cancels the move.
     SetTarget(Option<AgentId>),
     /// Makes the target the writer.
@@ -72,6 +74,7 @@ pub(crate) fn settle(txn: &mut Txn<'_>, id: HomeId) {
             None => return,
             Some(Step::Revert) => snapshots::revert(txn, &home.saves),
             Some(Step::Substitute(save)) => moves::use_substitute(txn, &home, save),
+            Some(Step::ForgetSaves) => moves::forget_saves(txn, &home.saves),
             Some(Step::DropFolder) => moves::drop_folder(txn, &home.saves),
             Some(Step::SetTarget(agent)) => moves::aim(txn, &home.saves, agent.as_ref()),
             Some(Step::HandOver(agent)) => moves::hand_over(txn, &home, &agent),
@@ -119,6 +122,16 @@ pub(crate) fn next_step(state: &State, home: &SavedHome) -> Option<Step> {
     if home.record.is_trashed() && moves::can_drop_folder(state, saves) {
         return Some(Step::DropFolder);
     }
+    // The save to restore is lost. While a store with it may still return, an earlier one replaces it only for a waiting session.
+    let is_awaited = waiting.is_some() && saves.transfer.is_restoring();
+    if (is_awaited || moves::are_all_stores_present(state, saves))
+        && let Some(save) = moves::substitute(state, saves)
+    {
+        return Some(Step::Substitute(save.clone()));
+    }
+    if moves::has_only_manifest(state, saves) {
+        return Some(Step::ForgetSaves);
+    }
     if let Some(session) = waiting
         && let Some(step) = step_for_waiting(state, saves, session)
     {
@@ -139,13 +152,6 @@ pub(crate) fn next_step(state: &State, home: &SavedHome) -> Option<Step> {
 
 /// Returns the step for a session that waits for its home, or `None` if the move has to continue first.
 fn step_for_waiting(state: &State, saves: &Saves, session: &Arc<Session>) -> Option<Step> {
-    // The save to restore is lost. An earlier one replaces it only once a session waits, because the lost store may return.
-    if saves.transfer.is_restoring()
-        && let Some(save) = moves::substitute(state, saves)
-    {
-        return Some(Step::Substitute(save.clone()));
-    }
-
     // The session starts if the home is on its agent. After a failed move, it returns to the writer's untouched files.
     let writer = &saves.writer;
     // Only a failed job of the writer or the target is an error. An agent that is offline reports none.
@@ -240,6 +246,9 @@ impl State {
     pub fn homes_to_drain(&self, agent: &AgentId) -> impl Iterator<Item = SavedHome> {
         self.saved_homes_on(agent).filter(move |home| {
             let saves = &home.saves;
+            if saves.is_set_aside_on(agent) {
+                return false;
+            }
             let is_target_or_has_old_copy = saves.writer != *agent;
             if is_target_or_has_old_copy || self.is_job_due(home, agent) {
                 return true;
@@ -248,7 +257,7 @@ impl State {
         })
     }
 
-    /// Returns the number of homes that only this agent has, and that no drain saves.
+    /// Returns the number of homes of which only this agent has all files, and that no drain saves.
     pub fn unsaved_homes(&self, agent: &AgentId) -> usize {
         let recorded = self
             .homes_of_agent(agent)
@@ -257,6 +266,9 @@ impl State {
         let unrecorded = self
             .sessions_of_agent(agent)
             .filter(|session| session.home.unrecorded_on() == Some(agent));
-        recorded.count() + unrecorded.count()
+        let set_aside = self
+            .saved_homes_on(agent)
+            .filter(|home| home.saves.is_set_aside_on(agent));
+        recorded.count() + unrecorded.count() + set_aside.count()
     }
 }

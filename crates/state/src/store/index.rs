@@ -96,6 +96,8 @@ pub(crate) struct Indexes {
     pub(crate) home_expiry: OrdSet<(Timestamp, HomeId)>,
     /// Saves by each agent that has a copy, or is getting one.
     pub(crate) saves_of_agent: OrdMap<AgentId, OrdSet<HomeId>>,
+    /// Summed sizes of the homes that each agent is getting, in bytes.
+    pub(crate) incoming_bytes: OrdMap<AgentId, u64>,
     pub(crate) token_hashes: OrdMap<[u8; 32], TokenId>,
     pub(crate) tokens_of: OrdMap<Subject, OrdSet<TokenId>>,
     pub(crate) token_expiry: OrdSet<(Timestamp, TokenId)>,
@@ -194,6 +196,19 @@ impl Indexes {
         }
         for agent in new.into_iter().flat_map(Saves::agents) {
             self.saves_of_agent.entry(agent.clone()).or_default().insert(*id);
+        }
+        if let Some((agent, bytes)) = old.and_then(Saves::incoming) {
+            let rest = self
+                .incoming_bytes
+                .remove(agent)
+                .unwrap_or(0)
+                .saturating_sub(bytes);
+            if rest > 0 {
+                self.incoming_bytes.insert(agent.clone(), rest);
+            }
+        }
+        if let Some((agent, bytes)) = new.and_then(Saves::incoming) {
+            *self.incoming_bytes.entry(agent.clone()).or_default() += bytes;
         }
         let timer = |saves: &Saves| {
             let is_open = saves.target().is_some() || saves.is_abandoned || !saves.is_ready_on(&saves.writer);

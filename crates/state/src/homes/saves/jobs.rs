@@ -6,7 +6,8 @@ use regent_types::frame::HomeReport;
 use regent_types::save::{Duty, HomeJob, HomeWork, RepositoryKey};
 use regent_types::{AgentId, HomeId, RepositoryId, Revision};
 
-use super::{SavedHome, change, quota, snapshots, stores};
+use super::stores::forks;
+use super::{SavedHome, change, quota, snapshots};
 use crate::limits::{DEFAULT_SAVE_INTERVAL_MS, MAX_SAVE_BYTES};
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
@@ -40,8 +41,8 @@ impl Saves {
 
     pub(super) fn repository_of<'a>(&'a self, role: Role<'a>) -> Option<&'a RepositoryId> {
         match role {
-            Role::Old(_, OldCopy::Unsaved(repository)) => repository.as_ref(),
-            Role::Old(_, OldCopy::Partial(_) | OldCopy::Former(_)) => None,
+            Role::Old(_, OldCopy::Unsaved { repository, .. }) => repository.as_ref(),
+            Role::Old(_, OldCopy::Partial(_) | OldCopy::Former { .. }) => None,
             Role::Writer => self.history.repository.as_ref(),
             Role::Target(_) => self.to_transfer().map(|save| &save.repository),
         }
@@ -76,6 +77,8 @@ impl State {
                 due: self.is_job_due(&home, agent).then_some(saves.changed),
                 requested: saves.requests.requested,
                 awaited: !saves.requests.names.is_empty() || is_session_waiting,
+                needs_exact: saves.profile.rules.needs_exact,
+                behind: saves.jobs.is_behind,
                 session_id: home.record.session.clone(),
                 user: home.record.user.clone(),
             })
@@ -99,9 +102,9 @@ impl State {
             return false;
         };
         match role {
-            Role::Old(_, OldCopy::Unsaved(_)) => snapshots::has_room_for_rescue(saves),
+            Role::Old(_, OldCopy::Unsaved { .. }) => snapshots::has_room_for_rescue(saves),
             // While the latest save cannot be read, an old copy may be the last copy of the files.
-            Role::Old(_, OldCopy::Partial(_) | OldCopy::Former(_)) => !self.is_latest_unreadable(saves),
+            Role::Old(_, OldCopy::Partial(_) | OldCopy::Former { .. }) => !self.is_latest_unreadable(saves),
             Role::Writer => self.is_save_due(home),
             // Wait for the requested save. A save from before the move would cost a second restore, and its store may be lost.
             Role::Target(_) => {
@@ -126,7 +129,7 @@ impl State {
         if has_failed && (saves.folder == Folder::Saved || saves.target().is_some()) {
             return true;
         }
-        saves.jobs.is_late || self.is_latest_unreadable(saves)
+        self.is_latest_unreadable(saves)
     }
 
     /// Returns the job of an agent for a home. Unless the agent asks for a `periodic` save, that job must be due.
@@ -140,18 +143,25 @@ impl State {
             return None;
         }
 
+        let record = repository.and_then(|id| self.repository(id));
+        let base = record.and_then(|fork| fork.open_base());
+        let previous = (saves.history.latest.as_ref()).filter(|save| Some(&save.repository) == repository);
         let duty = match role {
             Role::Writer => Duty::Save {
-                base: (saves.history.latest.as_ref())
-                    .filter(|save| Some(&save.repository) == repository)
-                    .map(|save| save.id.clone()),
+                base: base.or(previous).map(|save| save.id.clone()),
+                compact: base
+                    .and_then(|save| self.repository(&save.repository))
+                    .is_some_and(|base| self.is_worth_compacting(base)),
                 last: self.is_quiet(home),
                 verify: saves.requests.revert_to.is_some(),
             },
             Role::Old(_, OldCopy::Partial(transfer)) => Duty::Cancel(*transfer),
-            Role::Old(_, OldCopy::Former(save)) => Duty::Discard(save.clone()),
-            Role::Old(_, OldCopy::Unsaved(_)) => Duty::Save {
-                base: None,
+            Role::Old(_, OldCopy::Former { save, .. }) => {
+                Duty::Discard(save.as_ref().map(|save| save.id.clone()))
+            }
+            Role::Old(_, OldCopy::Unsaved { .. }) => Duty::Save {
+                base: base.map(|save| save.id.clone()),
+                compact: false,
                 last: true,
                 verify: false,
             },
@@ -161,7 +171,9 @@ impl State {
                 overwrite: saves.folder == Folder::Reverted && saves.writer == *agent,
             },
         };
+        let is_save = matches!(duty, Duty::Save { .. });
         let mut job = self.job_with(home, duty, repository);
+        job.room = record.filter(|_| is_save).and_then(|record| self.room_in(record));
         // An old copy needs no origin, because a rescue must save an outdated folder, too.
         if !matches!(role, Role::Old(..)) {
             job.origin = saves.required_origin().unwrap_or_default();
@@ -188,6 +200,7 @@ impl State {
             assignment: home.record.assignment,
             origin: Revision(0),
             max_bytes: MAX_SAVE_BYTES,
+            room: None,
             urgent: saves.is_requested() || saves.target().is_some() || saves.requests.revert_to.is_some(),
         }
     }
@@ -212,10 +225,12 @@ impl State {
     }
 
     fn repository_key(&self, id: &RepositoryId) -> Option<RepositoryKey> {
+        let repository = self.repository(id)?;
         Some(RepositoryKey {
             id: id.clone(),
             password: self.password_of(id)?,
-            list: self.repository(id)?.head.list.clone(),
+            list: repository.head.list.clone(),
+            base: repository.open_base().map(|save| save.repository.clone()),
         })
     }
 
@@ -227,15 +242,23 @@ impl State {
         })
     }
 
-    /// Returns a repository if an agent may read it: it writes to it, or has, gets or exports a home that needs it.
+    /// Returns a repository if an agent may read it: it writes to it or forks it, or has, gets or exports a home that needs it.
     pub fn readable_repository(&self, agent: &AgentId, id: &RepositoryId) -> Option<&Repository> {
         let has_home = |saves: &Saves| {
             saves.writer == *agent
                 || saves.jobs.reader.as_ref() == Some(agent)
                 || matches!(saves.role_of(agent), Some(Role::Target(_)))
         };
+        let is_forked_by_agent = |fork: &Repository| {
+            fork.open_base().is_some_and(|base| base.repository == *id)
+                && self.writable_repository(agent, &fork.id).is_some()
+        };
         self.repository_if(id, has_home)
             .or_else(|| self.writable_repository(agent, id))
+            .or_else(|| {
+                let base = self.repository(id)?;
+                self.relatives_of(id).any(is_forked_by_agent).then_some(&**base)
+            })
     }
 
     /// Returns a repository if one of its homes grants access to it.
@@ -251,25 +274,27 @@ pub(crate) fn prepare(txn: &mut Txn<'_>, agent: &AgentId, id: HomeId) -> Applied
     txn.authorize(Permission::ConnectAgent(agent))?;
     let home = txn.state().saved_home(id).ok_or_else(outdated)?;
     let role = txn.state().role_for(&home.saves, agent).ok_or_else(outdated)?;
-    if !matches!(role, Role::Writer | Role::Old(_, OldCopy::Unsaved(_))) {
+    if !matches!(role, Role::Writer | Role::Old(_, OldCopy::Unsaved { .. })) {
         return Ok(Outcome::Stale);
     }
     let current = home.saves.repository_of(role);
-    let mut is_changed = match home.record.user_id {
-        Some(owner) => quota::make_room(txn, owner),
-        None => false,
-    };
+    let mut is_changed = quota::make_room(txn, &home);
 
     // Read the home again, because making room may have shortened its history.
     let home = txn.state().saved_home(id).expect("making room deletes no home");
-    if current.is_none_or(|id| !txn.state().takes_saves(id, &home.saves)) {
+    if current.is_none_or(|id| !txn.state().takes_saves(id, &home.saves, agent)) {
         is_changed |= change(txn, &home.saves, |txn, saves| {
-            let Some(repository) = stores::create(txn, &home, agent) else {
+            let Some(repository) = forks::create(txn, &home, agent, current) else {
                 return;
             };
             match saves.old_copies.get_mut(agent) {
-                Some((_, copy)) => *copy = OldCopy::Unsaved(Some(repository)),
-                None => saves.history.repository = Some(repository),
+                Some((
+                    _,
+                    OldCopy::Unsaved {
+                        repository: rescue, ..
+                    },
+                )) => *rescue = Some(repository),
+                Some(_) | None => saves.history.repository = Some(repository),
             }
         });
     }

@@ -11,7 +11,7 @@
 
 use regent_types::{AgentId, HomeId, Revision, Time};
 
-use super::record::{Folder, Save, Saves};
+use super::record::{Folder, Save, SaveHistory, Saves};
 use super::snapshots::Label;
 use super::stores::placement::Protection;
 use super::{SavedHome, change, snapshots};
@@ -70,6 +70,7 @@ pub(crate) fn postpone(txn: &mut Txn<'_>, saves: &Saves, ms: u64) {
 pub(crate) fn hand_over(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) {
     change(txn, &home.saves, |txn, saves| {
         fall_back(txn, &home.record, saves);
+        note_skipped(txn, saves, agent);
         saves.set_writer(agent, txn.revision());
         saves.finish_move(txn.revision());
     });
@@ -100,7 +101,7 @@ impl Saves {
     fn finish_move(&mut self, revision: Revision) {
         self.folder = Folder::Saved;
         self.is_abandoned = false;
-        self.history.held = self.history.latest.as_ref().map(|save| save.id.clone());
+        self.history.held = self.history.latest.clone();
         self.jobs.based = revision;
         self.jobs.progress = None;
         self.jobs.origin = self.target().map(|target| target.origin).unwrap_or_default();
@@ -114,7 +115,7 @@ pub(crate) fn can_drop_folder(state: &State, saves: &Saves) -> bool {
     if !saves.is_enabled() || saves.folder != Folder::Saved {
         return false;
     }
-    let Some(latest) = &saves.history.latest else {
+    let Some(latest) = saves.history.latest.as_ref().filter(|save| !save.is_partial) else {
         return false;
     };
     // Any time will do for the store map: it affects only the choice of new stores.
@@ -153,9 +154,6 @@ fn fall_back(txn: &mut Txn<'_>, home: &Home, saves: &mut Saves) {
         "from the save of {}; any later changes are missing",
         Time::from(point.at)
     )];
-    if point.is_partial {
-        notes.push("it lacks files that could not be saved".to_owned());
-    }
 
     let latest = saves.history.latest.replace(point.clone());
     if let Some(newer) = latest.filter(|latest| *latest != point) {
@@ -171,7 +169,40 @@ fn fall_back(txn: &mut Txn<'_>, home: &Home, saves: &mut Saves) {
             names => format!("files were changing during the save, and may be broken: {names}"),
         });
     }
-    saves.history.fallback_note = Some(notes.join("; "));
+    note_fallback(txn, saves, notes.join("; "));
+}
+
+/// Tells the owner from which save a home continues: at once, and again in the reason of its next start.
+fn note_fallback(txn: &Txn<'_>, saves: &mut Saves, note: String) {
+    saves
+        .history
+        .notify(txn.now(), &format!("the home continues {note}"));
+    saves.history.fallback_note = Some(note);
+}
+
+/// Tells the owner that the files which could not be read stay with the previous writer.
+fn note_skipped(txn: &Txn<'_>, saves: &mut Saves, next_writer: &AgentId) {
+    let is_partial = saves.history.latest.as_ref().is_some_and(|save| save.is_partial);
+    if !is_partial || saves.writer == *next_writer {
+        return;
+    }
+    let history = &mut saves.history;
+    let note = format!(
+        "the current versions of files that could not be saved are only on agent {}: {}",
+        saves.writer, history.skipped
+    );
+    history.notify(txn.now(), &note);
+}
+
+/// Returns true if a member has each store of the restore point, so that no other copy of it can return.
+pub(crate) fn are_all_stores_present(state: &State, saves: &Saves) -> bool {
+    let repository = saves
+        .restore_point()
+        .and_then(|save| state.repository(&save.repository));
+    repository.is_some_and(|repository| {
+        let mut stores = repository.mirrors.keys();
+        stores.all(|store| state.online_store(store).is_some())
+    })
 }
 
 /// Returns the newest save that is whole, if the home has lost both its files and all stores with its restore point. A store that
@@ -203,17 +234,56 @@ pub(crate) fn substitute<'a>(state: &State, saves: &'a Saves) -> Option<&'a Save
 /// Makes a [`substitute`] the current state. The lost save becomes a snapshot, in case its store returns.
 pub(crate) fn use_substitute(txn: &mut Txn<'_>, home: &SavedHome, save: Save) {
     change(txn, &home.saves, |txn, saves| {
-        saves.history.fallback_note = Some(format!(
-            "from the save of {}, because the stores with later ones are lost",
+        let note = format!(
+            "from the save of {}, because no store has all files of a later one",
             Time::from(save.at)
-        ));
+        );
+        note_fallback(txn, saves, note);
         saves.history.exact = save.is_exact.then(|| save.clone());
-        if let Some(lost) = saves.history.latest.replace(save) {
+        // A restored cluster has only the manifests of the saves that were made while its stores were being copied.
+        let state = txn.state();
+        let was_never_here =
+            |save: &Save| state.is_of_former_cluster(&save.repository) && !state.is_intact(save);
+        let is_final = are_all_stores_present(state, &home.saves);
+        if is_final {
+            let history = &mut saves.history;
+            history.automatic.retain(|one| !was_never_here(&one.save));
+        }
+        let lost = saves.history.latest.replace(save);
+        if let Some(lost) = lost.filter(|lost| !is_final || !was_never_here(lost)) {
             snapshots::offer(txn, &home.record, saves, Label::Lost, lost);
         }
         // If the writer returns, its folder is the only copy of the lost save. Without `held`, the folder is rescued.
         saves.history.held = None;
         saves.mark_folder_missing(txn.revision());
+    });
+}
+
+/// Returns true if a restored cluster has only the manifest of a lost home: its first save came while the stores were being copied.
+pub(crate) fn has_only_manifest(state: &State, saves: &Saves) -> bool {
+    let is_missing = |save: &Save| {
+        state.repository(&save.repository).is_some_and(|repository| {
+            let mut mirrors = repository.mirrors.iter();
+            state.is_of_former_cluster(&repository.id)
+                && mirrors
+                    .all(|(store, mirror)| state.online_store(store).is_some() && mirror.head.saves == 0)
+        })
+    };
+    saves.is_abandoned
+        && saves.folder == Folder::Changed
+        && saves.history.latest.is_some()
+        && saves.kept().all(is_missing)
+}
+
+/// Turns a home that [has only its manifest](has_only_manifest) into one that was lost before its first save.
+pub(crate) fn forget_saves(txn: &mut Txn<'_>, saves: &Saves) {
+    change(txn, saves, |_, saves| {
+        saves.history = SaveHistory {
+            former_writers: saves.history.former_writers.clone(),
+            ..SaveHistory::default()
+        };
+        saves.requests.revert_to = None;
+        saves.jobs.errors.clear();
     });
 }
 

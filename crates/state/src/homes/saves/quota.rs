@@ -1,138 +1,99 @@
-//! Limits the repositories of a user to ten times her disk quota.
+//! Limits the repositories of a user to ten times her disk quota, and frees space for a home that is short of it.
 //!
-//! Space returns only with a whole repository. So at the limit, her repositories that have only automatic history are deleted,
-//! and one more quota is available for saves that replace a repository. Invariant: no snapshot is dropped, and neither the last
-//! save nor the last exact one.
+//! Space returns only with a whole repository. Invariant: a home gives up only its own automatic saves, oldest first, and none of
+//! the last day.
 
-use std::collections::BTreeSet;
+use regent_types::{RepositoryId, UserId};
 
-use regent_types::UserId;
-
-use super::{change, stores};
-use crate::limits::{MIN_REPOSITORY_BYTES, STORE_QUOTA_FACTOR};
+use super::{SavedHome, change, stores};
+use crate::limits::{MIN_HISTORY_MS, MIN_STORE_QUOTA_BYTES, STORE_QUOTA_FACTOR};
 use crate::record::{Repository, Saves};
 use crate::state::State;
 use crate::txn::Txn;
 
 impl State {
-    /// Returns true if a repository takes no more files, because its payer has stored too much.
-    pub fn exceeds_store_quota(&self, repository: &Repository) -> bool {
-        let payer = repository.payer;
-        let Some(quota) = self.quota_at_limit(payer) else {
-            return false;
-        };
-        if !self.is_replacement(repository) {
-            return true;
-        }
-        // A replacement frees space once its first save is complete. All unfinished first saves share one extra quota.
-        let first_uploads = self.paid_by(payer).filter(|other| other.head.saves == 0);
-        total_bytes(first_uploads) >= quota
+    /// Returns the bytes that the repositories of a user can still take, or `None` if she has no quota.
+    pub fn store_quota_left(&self, payer: Option<UserId>) -> Option<u64> {
+        let quota = self.store_quota(payer)?;
+        let paid = self.repositories().values().filter(|one| one.payer == payer);
+        Some(quota.saturating_sub(own_bytes(paid.map(AsRef::as_ref))))
     }
 
-    /// Returns true if a user is at her limit, and a new repository would free at least half of this one.
-    pub(super) fn is_worth_replacing(&self, repository: &Repository, saves: &Saves) -> bool {
-        let Some(quota) = self.quota_at_limit(repository.payer) else {
-            return false;
-        };
-        let Some(latest) = saves
-            .history
-            .latest
-            .as_ref()
-            .filter(|save| save.repository == repository.id)
-        else {
-            return false;
-        };
-        let has_snapshot = saves
-            .history
-            .snapshots
-            .iter()
-            .any(|snapshot| snapshot.save.repository == repository.id);
-        // A snapshot or another home would keep the old repository, so no space would return.
-        if has_snapshot || repository.homes.len() != 1 {
-            return false;
-        }
-        // The owner may have deleted files since the last save, to get below a new quota.
-        let next_size = latest.bytes.min(quota).max(MIN_REPOSITORY_BYTES);
-        repository.bytes / 2 > next_size
+    /// Returns true if the repositories of a user take no more files.
+    pub fn is_at_store_quota(&self, payer: Option<UserId>) -> bool {
+        self.store_quota_left(payer) == Some(0)
     }
 
-    /// Returns true if a repository has no save yet, and its home's previous repository is worth replacing.
-    fn is_replacement(&self, new: &Repository) -> bool {
-        let Some(saves) = new.homes.first().and_then(|home| self.saves(home)) else {
-            return false;
-        };
-        let old = saves
-            .history
-            .latest
-            .as_ref()
-            .and_then(|save| self.repository(&save.repository));
-        new.head.saves == 0 && old.is_some_and(|old| self.is_worth_replacing(old, saves))
+    /// Returns true if the quota of its owner may have no room for the next save of a home.
+    pub fn is_limited_by_quota(&self, saves: &Saves) -> bool {
+        let owner = self.home(&saves.id).and_then(|home| home.user_id);
+        self.store_quota_left(owner)
+            .is_some_and(|left| left <= saves.bytes())
     }
 
-    /// Returns the disk quota of a user if her repositories have reached their limit.
-    pub fn quota_at_limit(&self, payer: Option<UserId>) -> Option<u64> {
+    fn store_quota(&self, payer: Option<UserId>) -> Option<u64> {
         let user = self.users().values().find(|user| Some(user.id) == payer)?;
-        let quota = self.quota_of(user).disk?.max(MIN_REPOSITORY_BYTES);
-        let is_at_limit = total_bytes(self.paid_by(payer)) >= quota.saturating_mul(STORE_QUOTA_FACTOR);
-        is_at_limit.then_some(quota)
+        let disk = self.quota_of(user).disk?;
+        Some(disk.saturating_mul(STORE_QUOTA_FACTOR).max(MIN_STORE_QUOTA_BYTES))
     }
 
-    fn paid_by(&self, payer: Option<UserId>) -> impl Iterator<Item = &Repository> {
-        self.repositories()
-            .values()
-            .map(AsRef::as_ref)
-            .filter(move |repository| repository.payer == payer)
+    /// Returns true if the quota limits a home that has more than an equal share of it.
+    /// So a home that grows never costs another one its history.
+    fn exceeds_share(&self, home: &SavedHome) -> bool {
+        let owner = home.record.user_id;
+        let (Some(user), Some(quota)) = (owner, self.store_quota(owner)) else {
+            return false;
+        };
+        if !self.is_limited_by_quota(&home.saves) {
+            return false;
+        }
+        let homes = self
+            .homes_of_user(user)
+            .filter(|home| self.saves(&home.id).is_some());
+        let share = quota / homes.count().max(1) as u64;
+        own_bytes(self.repositories_of(home.saves.id)).saturating_add(home.saves.bytes()) >= share
     }
 }
 
-/// Deletes the repositories of a user at her limit that have only automatic history. Returns false if there are none.
-pub(super) fn make_room(txn: &mut Txn<'_>, user: UserId) -> bool {
+/// Frees one repository of a home whose owner or stores are short of room. Returns false if it changes nothing.
+pub(super) fn make_room(txn: &mut Txn<'_>, home: &SavedHome) -> bool {
     let state = txn.state();
-    if state.quota_at_limit(Some(user)).is_none() {
+    let saves = &home.saves;
+    let current = (saves.history.latest.as_ref()).and_then(|save| state.repository(&save.repository));
+    if !current.is_some_and(|current| state.is_short_of_room(current)) && !state.exceeds_share(home) {
         return false;
     }
-    let homes: Vec<_> = state
-        .homes_of_user(user)
-        .filter_map(|home| state.saves(&home.id).cloned())
-        .collect();
 
-    // Drop the automatic saves in repositories that nothing else needs. `change` then marks those for deletion.
-    let mut needed = BTreeSet::new();
-    for saves in &homes {
-        let mut without_history = Saves::clone(saves);
-        without_history.history.automatic.clear();
-        needed.extend(without_history.repositories());
-    }
+    // A repository that is about to be deleted may free enough.
+    let is_freeing = state
+        .repositories_of(saves.id)
+        .any(|one| one.delete_at.is_some() && state.is_online(&one.id));
     let mut is_changed = false;
-    for saves in &homes {
-        is_changed |= change(txn, saves, |_, saves| {
-            saves
-                .history
-                .automatic
-                .retain(|snapshot| needed.contains(&snapshot.save.repository));
+    if !is_freeing && let Some(oldest) = dispensable_repository(txn, saves) {
+        is_changed = change(txn, saves, |_, saves| {
+            let history = &mut saves.history.automatic;
+            history.retain(|snapshot| snapshot.save.repository != oldest);
         });
     }
-
-    // The marked repositories stop counting now, so that an offline store cannot keep the user at the limit.
-    let now = txn.now();
-    let retired = txn
-        .state()
-        .paid_by(Some(user))
-        .filter(|repository| repository.delete_at.is_some());
-    for id in retired
-        .map(|repository| repository.id.clone())
-        .collect::<Vec<_>>()
-    {
-        is_changed |= stores::update(txn, &id, |repository| {
-            repository.delete_at = Some(now.after(0));
-            repository.payer = None;
-        });
-    }
-    is_changed
+    stores::delete_retired(txn, saves.id) || is_changed
 }
 
-fn total_bytes<'a>(repositories: impl Iterator<Item = &'a Repository>) -> u64 {
+/// Returns the oldest repository that has only automatic saves from before the last day.
+fn dispensable_repository(txn: &Txn<'_>, saves: &Saves) -> Option<RepositoryId> {
+    let mut without_old_history = saves.clone();
+    let history = &mut without_old_history.history.automatic;
+    history.retain(|snapshot| txn.now() < snapshot.save.at.plus(MIN_HISTORY_MS));
+    let needed = without_old_history.repositories();
+
+    let mut oldest_first = saves.history.automatic.iter().map(|one| &one.save.repository);
+    let frees_space = |id: &RepositoryId| txn.state().repository(id).is_some_and(|one| one.homes.len() == 1);
+    oldest_first
+        .find(|id| !needed.contains(*id) && frees_space(id))
+        .cloned()
+}
+
+fn own_bytes<'a>(repositories: impl Iterator<Item = &'a Repository>) -> u64 {
     repositories
-        .map(|repository| repository.bytes)
+        .map(|repository| repository.size.own())
         .fold(0, u64::saturating_add)
 }

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use regent_types::{AgentId, HomeId, RepositoryId, Revision, SaveId, SnapshotName};
+use regent_types::{AgentId, HomeId, RepositoryId, Revision, SaveId, SnapshotName, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::faults::{self, HomeFault};
+use crate::limits::{MAX_HOME_NOTICES, cut};
 use crate::record::{Move, MovePhase, Needs, Placement, SaveRules, StateVersion, Target};
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
@@ -117,15 +118,62 @@ impl Saves {
         self.jobs.errors.get(&self.writer).or_else(of_target)
     }
 
-    /// Returns a warning while the writer is three intervals behind.
-    pub fn lateness(&self) -> Option<String> {
-        if !self.jobs.is_late {
+    /// Returns a warning if the loss of the writer would cost more than three intervals, although its last job has succeeded.
+    pub fn shortfall(&self) -> Option<String> {
+        let writer = &self.writer;
+        if self.is_behind() && self.needs_quiet_moment() {
+            let files = &self.history.changing;
+            let goes_back = match &self.history.exact {
+                Some(exact) => format!("a loss would restore the save of {}", Time::from(exact.at)),
+                None => "it has no exact save".to_owned(),
+            };
+            return Some(format!(
+                "{goes_back}, because files change faster than they can be copied in a pause ({files}); stop the program for a \
+                 save, or exclude these files and let it write dumps"
+            ));
+        }
+        if self.is_behind() {
+            return Some(format!(
+                "agent {writer} has not finished a save for three intervals; if that lasts, exclude files or raise `saveInterval`"
+            ));
+        }
+        if !self.history.latest.as_ref()?.is_partial || !self.writer_has_files() {
             return None;
         }
+        let skipped = &self.history.skipped;
+        if self.history.has_read_errors {
+            return Some(format!(
+                "the disk of agent {writer} fails to read files, so an operator should drain it; saves keep their last versions: \
+                 {skipped}"
+            ));
+        }
         Some(format!(
-            "agent {} has not finished a save for three intervals; if that lasts, exclude files or raise `saveInterval`",
-            self.writer
+            "agent {writer} cannot save every file of the home, and keeps the last saved versions: {skipped}"
         ))
+    }
+
+    /// Returns true if a loss would restore only an exact save, and the latest one is not exact.
+    pub fn needs_quiet_moment(&self) -> bool {
+        self.profile.rules.needs_exact && self.history.latest.as_ref().is_some_and(|save| !save.is_exact)
+    }
+
+    /// Returns the size of the files in the latest save.
+    pub fn bytes(&self) -> u64 {
+        self.history.latest.as_ref().map_or(0, |save| save.bytes)
+    }
+
+    /// Returns another agent that is getting the home, with the bytes that it needs for that.
+    pub(crate) fn incoming(&self) -> Option<(&AgentId, u64)> {
+        let agent = &self.target()?.agent;
+        (*agent != self.writer && self.bytes() > 0).then(|| (agent, self.bytes()))
+    }
+
+    /// Returns true if an agent keeps its old copy, because that has entries which no save could read.
+    pub fn is_set_aside_on(&self, agent: &AgentId) -> bool {
+        let Some((_, OldCopy::Former { save: Some(save), .. })) = self.old_copies.get(agent) else {
+            return false;
+        };
+        save.is_partial && self.jobs.errors.contains_key(agent)
     }
 
     /// Returns the agents that have a copy, or are getting one.
@@ -148,8 +196,8 @@ impl Saves {
     /// Returns the repositories that the home needs.
     pub(crate) fn repositories(&self) -> BTreeSet<RepositoryId> {
         let rescues = self.old_copies.values().filter_map(|(_, copy)| match copy {
-            OldCopy::Unsaved(repository) => repository.as_ref(),
-            OldCopy::Partial(_) | OldCopy::Former(_) => None,
+            OldCopy::Unsaved { repository, .. } => repository.as_ref(),
+            OldCopy::Partial(_) | OldCopy::Former { .. } => None,
         });
         self.kept()
             .map(|save| &save.repository)
@@ -182,6 +230,7 @@ impl Correct for Saves {
         let current = [
             &mut history.latest,
             &mut history.exact,
+            &mut history.held,
             &mut self.requests.revert_to,
         ];
         let snapshots = history
@@ -191,6 +240,12 @@ impl Correct for Saves {
             .map(|snapshot| &mut snapshot.save);
         for save in current.into_iter().flatten().chain(snapshots) {
             save.at.correct(correction);
+        }
+        for (_, copy) in self.old_copies.values_mut() {
+            if let OldCopy::Former { save: Some(save), .. } | OldCopy::Unsaved { base: Some(save), .. } = copy
+            {
+                save.at.correct(correction);
+            }
         }
         self.transfer.correct(correction);
     }
@@ -219,7 +274,7 @@ pub struct SaveHistory {
     /// Last save with all files from one moment.
     pub exact: Option<Save>,
     /// Last save that the writer has made or restored.
-    pub held: Option<SaveId>,
+    pub held: Option<Save>,
     /// Named saves, oldest first.
     pub snapshots: Vec<Snapshot>,
     /// Recent saves, in the order of their commits and named by their times.
@@ -228,11 +283,25 @@ pub struct SaveHistory {
     pub former_writers: Vec<AgentId>,
     /// Some of the files that were changing during the latest save.
     pub changing: String,
+    /// Entries that the last save could not read, with the reasons.
+    pub skipped: String,
+    /// True if the disk of the writer has failed to read one of them.
+    pub has_read_errors: bool,
     /// Tells the owner at the next start to which save the home fell back after a loss.
     pub fallback_note: Option<String>,
+    /// Tell the owner about lost and rescued work until she dismisses them, oldest first.
+    pub notices: Vec<String>,
 }
 
 impl SaveHistory {
+    /// Adds a notice, and drops the oldest one beyond the limit.
+    pub(super) fn notify(&mut self, now: Timestamp, text: &str) {
+        if self.notices.len() >= MAX_HOME_NOTICES {
+            self.notices.remove(0);
+        }
+        self.notices.push(cut(format!("{}: {text}", Time::from(now))));
+    }
+
     /// Returns all saves that a request can name.
     pub fn named(&self) -> impl Iterator<Item = &Snapshot> {
         self.automatic.iter().chain(&self.snapshots)
@@ -265,8 +334,8 @@ pub struct SaveJobs {
     pub origin: Revision,
     /// Agent that serves exports because the writer was offline at the last request. Ends with the next save or move.
     pub reader: Option<AgentId>,
-    /// True from the moment that the writer is three intervals behind until its next save.
-    pub is_late: bool,
+    /// See [`Saves::is_behind`].
+    pub(crate) is_behind: bool,
     /// Error of the last job of each agent.
     pub errors: BTreeMap<AgentId, String>,
     /// Agent of an urgent job, with the bytes that it has processed.
@@ -299,7 +368,7 @@ pub struct Save {
     pub bytes: u64,
     /// True if all files are from one moment.
     pub is_exact: bool,
-    /// True if it lacks files that could not be saved.
+    /// True if it lacks entries that could not be read, or has earlier versions of them.
     pub is_partial: bool,
 }
 
@@ -330,8 +399,18 @@ pub enum SnapshotKind {
 pub enum OldCopy {
     /// Left by the move that began at this revision. No program has used it.
     Partial(Revision),
-    /// Files of a former writer. They are deleted if they equal this save.
-    Former(Option<SaveId>),
-    /// Files that no save has. They are first rescued into this repository.
-    Unsaved(Option<RepositoryId>),
+    /// Files of a former writer.
+    Former {
+        /// They are deleted if they equal this save.
+        save: Option<Save>,
+        /// True if the log knows that the agent has made or restored that save.
+        is_known: bool,
+    },
+    /// Files that no save has.
+    Unsaved {
+        /// They are first rescued into this repository.
+        repository: Option<RepositoryId>,
+        /// Save that the agent is known to have had, so that the rescue may share its files.
+        base: Option<Save>,
+    },
 }

@@ -10,8 +10,9 @@ use super::jobs::{Role, outdated};
 use super::record::{Folder, OldCopy, Save, Saves};
 use super::snapshots::Label;
 use super::stores::mirrors::Upload;
+use super::stores::record::RepositorySize;
 use super::{SavedHome, change, history, moves, snapshots, stores};
-use crate::limits::cut;
+use crate::limits::{MAX_SAVE_BYTES, cut};
 use crate::outcome::Rejection;
 use crate::policy::Permission;
 use crate::state::State;
@@ -25,7 +26,8 @@ pub struct ReportJob {
     pub home: HomeId,
     pub ticket: Revision,
     pub repository: Option<RepositoryId>,
-    pub stored_bytes: u64,
+    /// Size of the repository, as the proposing node has measured it.
+    pub size: Option<RepositorySize>,
     /// Files of a new save, as the proposing node has found them in the stores.
     pub upload: Option<Upload>,
     pub origin: Revision,
@@ -40,10 +42,13 @@ pub enum JobResult {
     Saved {
         save: SaveId,
         bytes: u64,
+        used: u64,
         exact: bool,
+        recent: bool,
         last: bool,
         changing: String,
         skipped: Option<String>,
+        read_errors: bool,
     },
     Restored,
     Missing,
@@ -52,17 +57,14 @@ pub enum JobResult {
         error: String,
         damaged: bool,
     },
-    Late,
+    Behind,
 }
 
 impl JobResult {
     /// Returns the error text for a failure, or for a result that does not fit the agent's role.
     fn as_error(&self) -> &str {
         match self {
-            Self::Failed { error, .. }
-            | Self::Saved {
-                skipped: Some(error), ..
-            } => error,
+            Self::Failed { error, .. } => error,
             // On a shared storage that was not declared, a target finds the writer's own folder.
             Self::Found => {
                 "it already has files of this home; if agents share a storage, set --shared-storage"
@@ -70,7 +72,7 @@ impl JobResult {
             Self::Missing => {
                 "it does not find the current files; `regent session restart` restores the last save"
             }
-            Self::Progress(_) | Self::Saved { .. } | Self::Restored | Self::Late => {
+            Self::Progress(_) | Self::Saved { .. } | Self::Restored | Self::Behind => {
                 "it has sent the result of another job"
             }
         }
@@ -103,8 +105,8 @@ struct Report<'a> {
 pub(crate) fn apply(txn: &mut Txn<'_>, op: &ReportJob) -> Result<Reported, Rejection> {
     txn.authorize(Permission::ConnectAgent(&op.agent))?;
     let home = txn.state().saved_home(op.home).ok_or_else(outdated)?;
-    if op.result == JobResult::Late {
-        return mark_late(txn, &home.saves, &op.agent);
+    if op.result == JobResult::Behind {
+        return mark_behind(txn, &home.saves, &op.agent);
     }
     let report = Report::check(txn, op, &home).ok_or_else(outdated)?;
     let is_repository_changed = report.update_repository(txn);
@@ -134,12 +136,12 @@ pub(crate) fn apply(txn: &mut Txn<'_>, op: &ReportJob) -> Result<Reported, Rejec
     })
 }
 
-/// Records that the saves of a home do not keep up. That makes a save due, so a report that comes too late corrects itself.
-fn mark_late(txn: &mut Txn<'_>, saves: &Saves, agent: &AgentId) -> Result<Reported, Rejection> {
+/// Records that the saves of a home do not keep up. The next save corrects a report that has come too late.
+fn mark_behind(txn: &mut Txn<'_>, saves: &Saves, agent: &AgentId) -> Result<Reported, Rejection> {
     if !matches!(txn.state().role_for(saves, agent), Some(Role::Writer)) {
         return Err(outdated());
     }
-    let is_changed = change(txn, saves, |_, saves| saves.jobs.is_late = true);
+    let is_changed = change(txn, saves, |_, saves| saves.jobs.is_behind = true);
     Ok(if is_changed {
         Reported::Changed
     } else {
@@ -166,7 +168,13 @@ impl<'a> Report<'a> {
             .repository_of(role)
             .filter(|id| op.repository.as_ref() == Some(id));
         // The damage is in a repository that the role no longer uses.
-        if repository.is_none() && matches!(op.result, JobResult::Failed { damaged: true, .. }) {
+        let is_damage = matches!(op.result, JobResult::Failed { damaged: true, .. });
+        if repository.is_none() && is_damage {
+            return None;
+        }
+        // The restore was of a save that another one has replaced since.
+        let is_restore = matches!(role, Role::Target(_));
+        if is_restore && is_damage && !saves.transfer.waits_for(op.ticket) {
             return None;
         }
 
@@ -200,7 +208,7 @@ impl<'a> Report<'a> {
                 number,
                 id: save.clone(),
                 at: txn.now(),
-                bytes: *bytes,
+                bytes: MAX_SAVE_BYTES.min(*bytes),
                 is_exact: *exact,
                 is_partial: skipped.is_some(),
             });
@@ -208,18 +216,37 @@ impl<'a> Report<'a> {
         Some(report)
     }
 
-    /// Records the stored bytes, the upload and any damage in the repository. Returns false if it stays the same.
+    /// Records the size, the upload and any damage in the repository. Returns false if it stays the same.
     fn update_repository(&self, txn: &mut Txn<'_>) -> bool {
         let Some(id) = self.repository else {
             return false;
         };
         let now = txn.now();
+        // A restore of a save that no store claims to have whole shows nothing new about the other saves.
+        let was_expected_to_fail = matches!(self.role, Role::Target(_))
+            && (self.home.saves.to_transfer()).is_some_and(|save| !txn.state().is_intact(save));
+        let is_damaged =
+            matches!(self.op.result, JobResult::Failed { damaged: true, .. }) && !was_expected_to_fail;
+        let base = txn
+            .state()
+            .repository(id)
+            .and_then(|fork| fork.open_base().cloned());
+        if is_damaged && let Some(base) = base {
+            stores::update(txn, &base.repository, |base| base.request_checks(now));
+        }
         stores::update(txn, id, |repository| {
-            repository.bytes = repository.bytes.saturating_add(self.op.stored_bytes);
-            if let (Some(upload), Some(_)) = (&self.op.upload, &self.save) {
-                repository.commit(upload);
+            if let Some(size) = self.op.size {
+                repository.size.bytes = size.bytes;
+                // Later on, a file can also have a second name because a fork has taken it.
+                if repository.head.saves == 0 {
+                    repository.size.shared = size.shared;
+                }
             }
-            if matches!(self.op.result, JobResult::Failed { damaged: true, .. }) && !repository.is_damaged {
+            if let (Some(upload), JobResult::Saved { used, .. }) = (&self.op.upload, &self.op.result) {
+                repository.commit(upload);
+                repository.used_bytes = repository.size.bytes.min(*used);
+            }
+            if is_damaged && !repository.is_damaged {
                 repository.is_damaged = true;
                 repository.request_checks(now);
             }
@@ -227,17 +254,17 @@ impl<'a> Report<'a> {
     }
 
     fn apply_to_writer(&self, txn: &Txn<'_>, saves: &mut Saves) {
+        let mut error = self.op.result.as_error().to_owned();
         if let Some(save) = &self.save {
             saves.jobs.errors.remove(&self.op.agent);
-            saves.jobs.is_late = false;
             self.commit(txn, saves, save);
-            // A save that lacks a file counts as a failure, too: no move or revert may rely on it.
-            if !save.is_partial {
+            // A revert must not overwrite files that no save has.
+            if !save.is_partial || saves.requests.revert_to.is_none() {
                 return;
             }
+            error.clone_from(&saves.history.skipped);
         }
 
-        // The job has failed, or its save is partial.
         drop_failed_upload(txn.state(), saves);
         // A save was requested after this job began. Ignore the error, which would look like the answer to that request.
         if self.op.ticket < saves.requests.requested {
@@ -247,7 +274,7 @@ impl<'a> Report<'a> {
         if self.op.ticket < saves.jobs.started {
             return;
         }
-        self.set_error(saves, self.op.result.as_error());
+        self.set_error(saves, &error);
         saves.requests.names.clear();
         // The save after the end of the program has failed. Cancel a revert, which must not overwrite unsaved files.
         if self.was_home_unused {
@@ -257,15 +284,22 @@ impl<'a> Report<'a> {
 
     /// Commits a save of the writer, and answers the requests that wait for it.
     fn commit(&self, txn: &Txn<'_>, saves: &mut Saves, save: &Save) {
-        let is_reported_as_last = matches!(
-            self.op.result,
-            JobResult::Saved {
-                last: true,
-                skipped: None,
-                ..
-            }
-        );
-        let is_last = self.was_home_unused && save.is_exact && is_reported_as_last;
+        let JobResult::Saved {
+            recent,
+            last,
+            skipped,
+            read_errors,
+            ..
+        } = &self.op.result
+        else {
+            return;
+        };
+        if *recent {
+            saves.jobs.is_behind = false;
+        }
+        saves.history.skipped = skipped.clone().unwrap_or_default().replace(char::is_control, " ");
+        saves.history.has_read_errors = *read_errors;
+        let is_last = self.was_home_unused && save.is_exact && *last;
         if is_last {
             saves.folder = Folder::Saved;
         }
@@ -284,8 +318,7 @@ impl<'a> Report<'a> {
             return;
         }
 
-        // No request can name a temporary home, so its history would be of no use.
-        if self.op.upload.is_some() && !self.home.record.is_temporary() {
+        if self.op.upload.is_some() {
             history::record(saves, save);
         }
         self.set_latest(txn, saves, save);
@@ -300,7 +333,7 @@ impl<'a> Report<'a> {
             saves.history.exact.take_if(|exact| !txn.state().is_intact(exact));
         }
         saves.history.latest = Some(save.clone());
-        saves.history.held = Some(save.id.clone());
+        saves.history.held = Some(save.clone());
         if let JobResult::Saved { changing, .. } = &self.op.result {
             saves.history.changing = changing.replace(char::is_control, " ");
         }
@@ -325,7 +358,11 @@ impl<'a> Report<'a> {
             // The target has files from an earlier use of the home. They are rescued or deleted before the restore.
             JobResult::Found if is_writer || txn.state().may_have_had(agent, saves) => {
                 saves.jobs.errors.remove(agent);
-                self.set_old_copy(txn, saves, OldCopy::Former(saves.history.held.clone()));
+                let copy = OldCopy::Former {
+                    save: saves.history.held.clone(),
+                    is_known: is_writer,
+                };
+                self.set_old_copy(txn, saves, copy);
             }
             // A later revert has chosen another save.
             JobResult::Failed { .. } if is_writer && !saves.transfer.waits_for(*ticket) => {}
@@ -335,7 +372,7 @@ impl<'a> Report<'a> {
             JobResult::Failed { .. }
             | JobResult::Found
             | JobResult::Missing
-            | JobResult::Late
+            | JobResult::Behind
             | JobResult::Progress(_)
             | JobResult::Saved { .. } => {
                 self.set_error(saves, result.as_error());
@@ -356,8 +393,14 @@ impl<'a> Report<'a> {
             && has_room
         {
             // The rescue is complete. The agent's next job compares the copy with this save, and deletes it.
-            self.set_old_copy(txn, saves, OldCopy::Former(Some(save.id.clone())));
+            let copy = OldCopy::Former {
+                save: Some(save.clone()),
+                is_known: true,
+            };
+            self.set_old_copy(txn, saves, copy);
             let place = snapshots::offer(txn, &self.home.record, saves, Label::Rescued, save.clone());
+            let notice = format!("the files of another copy of the home were rescued as {place}");
+            saves.history.notify(txn.now(), &notice);
             return Some(place);
         }
 
@@ -366,8 +409,12 @@ impl<'a> Report<'a> {
                 saves.old_copies.remove(&self.op.agent);
             }
             // The copy differs from its save, so the agent has kept it for a rescue.
-            (JobResult::Found, OldCopy::Former(_)) => {
-                self.set_old_copy(txn, saves, OldCopy::Unsaved(None));
+            (JobResult::Found, OldCopy::Former { save, is_known }) => {
+                let unsaved = OldCopy::Unsaved {
+                    repository: None,
+                    base: save.clone().filter(|_| *is_known),
+                };
+                self.set_old_copy(txn, saves, unsaved);
                 if !has_room {
                     self.set_error(saves, "the home has too many rescued snapshots; delete one");
                 }
@@ -409,8 +456,8 @@ fn drop_failed_upload(state: &State, saves: &mut Saves) {
         return;
     };
     let are_stores_full = state.stores_with(repository, 0).iter().all(|store| store.is_full);
-    let lacks_room = are_stores_full || state.exceeds_store_quota(repository);
-    if repository.head.saves == 0 && repository.bytes > 0 && lacks_room {
+    let lacks_room = are_stores_full || state.is_at_store_quota(repository.payer);
+    if repository.head.saves == 0 && repository.size.own() > 0 && lacks_room {
         saves.history.repository = None;
     }
 }

@@ -33,6 +33,8 @@ pub enum SaveRequest {
     Copy(Option<SnapshotName>, HomeName),
     /// Records that the caller reads the saved files or their key, for this purpose.
     Read(String),
+    /// Removes the notices about lost and rescued work.
+    DismissNotices,
 }
 
 impl State {
@@ -134,6 +136,12 @@ pub(crate) fn delete_snapshot(
     Ok(())
 }
 
+pub(crate) fn dismiss_notices(txn: &mut Txn<'_>, home: &SavedHome) {
+    if !home.saves.history.notices.is_empty() {
+        change(txn, &home.saves, |_, saves| saves.history.notices.clear());
+    }
+}
+
 /// Returns the save for [`begin_revert`], if the home can be reverted now.
 pub(crate) fn check_revert(state: &State, home: &SavedHome, name: &SnapshotName) -> Result<Save, Rejection> {
     require_not_trashed(&home.record)?;
@@ -142,6 +150,13 @@ pub(crate) fn check_revert(state: &State, home: &SavedHome, name: &SnapshotName)
     require_savable(saves)?;
     if revert_overwrites_files(saves) {
         require_online(state, saves)?;
+        if saves.history.latest.as_ref().is_some_and(|save| save.is_partial) {
+            return Err(Rejection::WrongState(format!(
+                "a revert would destroy files that cannot be saved: {}. Delete them or make them readable, and run `regent home \
+                 snapshot`; or get the earlier files with `regent home copy`",
+                saves.history.skipped
+            )));
+        }
     }
     Ok(save)
 }

@@ -5,19 +5,20 @@
 //!
 //! | module | task |
 //! | --- | --- |
-//! | `placement` | chooses the stores of a repository, and computes how many machines can fail |
+//! | `forks` | begins new repositories, which share the files of earlier ones |
+//! | `placement` | chooses the stores of a repository, and finds the losses that a save survives |
+//! | `room` | decides what the free space is used for |
 //! | `mirrors` | derives the jobs with which nodes fill, check and delete mirrors, and applies their results |
 //! | `removal` | empties the store of a node before that is removed |
 //! | `awaited` | lets a restored cluster wait until its stores were read |
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use regent_types::{AgentId, HomeId, NodeId, RepositoryId, StoreId};
+use regent_types::{HomeId, NodeId, RepositoryId, StoreId};
 
-use self::record::{Head, Repository, Store};
-use super::SavedHome;
-use super::record::{Save, Saves};
-use crate::limits::{MAX_REPOSITORY_GROWTH, MIN_REPOSITORY_BYTES, STORE_REPLACE_TIMEOUT_MS};
+use self::record::{Repository, Store};
+use super::record::Save;
+use crate::limits::STORE_REPLACE_TIMEOUT_MS;
 use crate::outcome::Applied;
 use crate::policy::Permission;
 use crate::record::{Cluster, Member, RecoveryKey};
@@ -26,10 +27,12 @@ use crate::store::tables::EventKind;
 use crate::txn::Txn;
 
 pub(crate) mod awaited;
+pub(crate) mod forks;
 pub(crate) mod mirrors;
 pub(crate) mod placement;
 pub(crate) mod record;
 pub(crate) mod removal;
+mod room;
 
 impl State {
     /// Returns the members that have a store.
@@ -52,6 +55,12 @@ impl State {
     /// Returns the password of a repository, or `None` if the cluster has never had a store.
     pub fn password_of(&self, id: &RepositoryId) -> Option<String> {
         Some(self.recovery_key()?.password(id))
+    }
+
+    /// Returns true if a repository is from before the last restore from a backup.
+    pub(super) fn is_of_former_cluster(&self, id: &RepositoryId) -> bool {
+        self.restored()
+            .is_some_and(|restored| id.created() < Some(restored.revision))
     }
 
     /// Returns true if a store of the repository is online.
@@ -77,33 +86,6 @@ impl State {
         let whole = repository.mirrors.iter().filter(|(_, mirror)| mirror.has(saves));
         whole.filter_map(|(id, _)| self.online_store(id)).collect()
     }
-
-    /// Returns true if the next save of a home should go to this repository.
-    pub(super) fn takes_saves(&self, id: &RepositoryId, saves: &Saves) -> bool {
-        let Some(repository) = self.repository(id) else {
-            return false;
-        };
-        let complete = self.stores_with(repository, repository.head.saves);
-        if complete.is_empty() {
-            return false;
-        }
-        // All stores are full, so a new repository would not fit either.
-        if self.online_stores().all(|store| store.is_full) {
-            return true;
-        }
-        let size = saves.history.latest.as_ref().map_or(0, |save| save.bytes);
-        let is_large = repository.bytes / MAX_REPOSITORY_GROWTH > size.max(MIN_REPOSITORY_BYTES);
-        // Replace a repository that has outgrown its home, with two exceptions. The retry of a first save reuses the files that
-        // it has uploaded, and a move must not wait for a complete upload.
-        if is_large && repository.head.saves > 0 && saves.target().is_none() {
-            return false;
-        }
-        // A removed machine may know the password from before a rotation.
-        if self.has_former_password(id) && saves.target().is_none() {
-            return false;
-        }
-        !self.is_worth_replacing(repository, saves) && complete.iter().any(|store| !store.is_full)
-    }
 }
 
 /// Records the store of a member. The first one gives the cluster its recovery key.
@@ -126,7 +108,19 @@ pub(crate) fn set(
     if let Some(store) = store.filter(|store| store.problem.is_none()) {
         awaited::add(txn, &store.id);
     }
+    // The free space changes too often for events.
+    let is_only_space = (member.store.as_ref().zip(store)).is_some_and(|(old, new)| {
+        old.disk != new.disk
+            && *old
+                == Store {
+                    disk: old.disk,
+                    ..new.clone()
+                }
+    });
     member.store = store.cloned();
+    if is_only_space {
+        return Ok(txn.put_without_event(member).into());
+    }
     if store.is_some_and(|store| store.problem.is_some()) {
         let deadline = txn.now().after(STORE_REPLACE_TIMEOUT_MS);
         member.store_replaced_at.get_or_insert(deadline);
@@ -134,49 +128,6 @@ pub(crate) fn set(
         member.store_replaced_at = None;
     }
     Ok(txn.put(EventKind::MemberUpdated, member).into())
-}
-
-/// Creates a repository, unless no store is online.
-///
-/// The *series* in its id decides the password. A home keeps its series, so that a key which was printed earlier opens its later
-/// repositories. A rescue gets a new series, because its agent may never have had the home. So does each home after a
-/// rotation of the keys.
-pub(super) fn create(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) -> Option<RepositoryId> {
-    let state = txn.state();
-    let saves = &home.saves;
-    let is_rescue = saves.old_copies.contains_key(agent);
-    let earlier = saves
-        .repositories()
-        .iter()
-        .filter_map(|id| state.repository(id))
-        .find(|earlier| {
-            earlier.is_of(saves.id) && !earlier.is_exposed && !state.has_former_password(&earlier.id)
-        });
-    let series = match earlier {
-        Some(earlier) if !is_rescue => earlier.id.series().to_owned(),
-        Some(_) | None => format!("{}-{}", saves.id, txn.revision()),
-    };
-    let mut repository = Repository {
-        id: RepositoryId::new(format!("{series}-{}-{}", txn.revision(), state.cluster_id()?)).ok()?,
-        mirrors: BTreeMap::new(),
-        surplus: BTreeSet::new(),
-        homes: BTreeSet::new(),
-        head: Head::default(),
-        bytes: 0,
-        is_damaged: false,
-        delete_at: None,
-        is_exposed: is_rescue,
-        payer: home.record.user_id,
-    };
-    let mut stores = state.store_map(txn.now().0).choose(&repository);
-    if stores.is_empty() {
-        // No store can take the repository. Use any online store, so that the failed save tells the owner that it is full.
-        stores.push(&state.online_stores().next()?.id);
-    }
-    for store in stores {
-        repository.mirrors.insert(store.clone(), mirrors::empty(txn));
-    }
-    Some(txn.put_without_event(repository).id.clone())
 }
 
 /// Records that a home needs other repositories. A repository that no home needs is deleted after `retention_ms`, or
@@ -224,20 +175,21 @@ pub(super) fn update(txn: &mut Txn<'_>, id: &RepositoryId, edit: impl FnOnce(&mu
     true
 }
 
-/// Ends the retention of the repositories that a deleted home has replaced earlier.
-pub(super) fn delete_retired(txn: &mut Txn<'_>, home: HomeId) {
-    let first = RepositoryId::new(format!("{home}-")).expect("digits and a dash make an id");
-    let own = txn
+/// Ends the retention of the repositories that a home has replaced. They stop counting against a quota now, so that an offline
+/// store cannot keep a user at her limit. Returns false if there are none.
+pub(super) fn delete_retired(txn: &mut Txn<'_>, home: HomeId) -> bool {
+    let now = txn.now().after(0);
+    let retired: Vec<_> = txn
         .state()
-        .repositories()
-        .range(first..)
-        .take_while(|(_, repository)| repository.is_of(home));
-    let retired: Vec<_> = own
-        .filter(|(_, repository)| repository.delete_at.is_some())
-        .map(|(id, _)| id.clone())
+        .repositories_of(home)
+        .filter_map(|repository| Some((repository.id.clone(), repository.delete_at?)))
         .collect();
-    let now = txn.now();
-    for id in retired {
-        update(txn, &id, |repository| repository.delete_at = Some(now.after(0)));
+    let mut is_changed = false;
+    for (id, delete_at) in retired {
+        is_changed |= update(txn, &id, |repository| {
+            repository.delete_at = Some(delete_at.min(now));
+            repository.payer = None;
+        });
     }
+    is_changed
 }

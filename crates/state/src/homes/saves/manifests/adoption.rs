@@ -16,7 +16,7 @@ use super::{Manifest, ManifestRecords};
 use crate::homes::saves::snapshots::Label;
 use crate::homes::saves::{change, snapshots, stores};
 use crate::homes::{release_name, remove};
-use crate::record::{Folder, Home, HomeState, Mirror, OldCopy, Repository, Saves, Snapshot, StateVersion};
+use crate::record::{Folder, Home, HomeState, Mirror, Repository, Saves, Snapshot, StateVersion};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
@@ -82,11 +82,7 @@ fn replace(txn: &mut Txn<'_>, id: HomeId, records: &ManifestRecords, version: &S
         // All folders that the log knew become old copies, except that of the manifest's writer.
         let holders = old.old_copies.keys().chain([&old.writer]);
         for agent in holders.filter(|agent| **agent != records.saves.writer) {
-            saves.add_old_copy(
-                agent.clone(),
-                OldCopy::Former(old.history.held.clone()),
-                txn.revision(),
-            );
+            saves.add_old_copy(agent.clone(), old.unknown_copy(), txn.revision());
         }
         // A session that waits for the home starts only through its move.
         saves.set_target(old.target().map(|target| &target.agent), txn.revision());
@@ -261,8 +257,11 @@ fn merge_repository(txn: &mut Txn<'_>, stored: &Repository) {
             ..stored.clone()
         },
     };
-    repository.head = repository.head.max(stored.head.clone());
-    repository.bytes = repository.bytes.max(stored.bytes);
+    if repository.head < stored.head {
+        repository.head = stored.head.clone();
+        repository.size = stored.size;
+        repository.used_bytes = stored.used_bytes;
+    }
     repository.is_exposed |= stored.is_exposed;
     // Cancel the deletion of surplus copies, because the stores that replaced them may be lost.
     repository.surplus.clear();

@@ -10,6 +10,9 @@
 //!    first check. The surviving mirror is checked, too.
 //! 3. [`Step::Forget`] drops the lost mirror if no node has its store any more. If the store returns, [`Step::Discard`] deletes it.
 //!
+//! A mirror whose last files no store has is *behind*: it reports the last save that it has whole. That happens to a copy of a store
+//! that was made during a save.
+//!
 //! Invariant: a mirror is deleted only if two others or a bucket are complete and checked, or if no home needs the repository.
 
 use regent_types::id::FileName;
@@ -17,7 +20,7 @@ use regent_types::{RepositoryId, Revision, StoreId};
 use serde::{Deserialize, Serialize};
 
 use super::placement::StoreMap;
-use super::record::{Head, Mirror, Repository, Store};
+use super::record::{Head, Mirror, Repository, RepositorySize, Store};
 use super::update;
 use crate::limits::{MIRROR_CHECK_INTERVAL_MS, MIRRORS};
 use crate::outcome::{Applied, Outcome};
@@ -75,8 +78,10 @@ pub enum MirrorResult {
     Damaged,
     /// The store has a folder of the repository, although the log lists no mirror there.
     Found,
-    /// The folder is gone.
-    Deleted,
+    /// The folder is gone. Contains the new sizes of the related repositories in this store, which may have shared its files.
+    Deleted(Vec<(RepositoryId, RepositorySize)>),
+    /// No store has all files of the later saves, and this store has all files up to this one.
+    Behind(Head),
 }
 
 /// Change of the mirrors of a repository.
@@ -99,8 +104,9 @@ impl State {
         }
         let own = repository.mirrors.get(&store.id)?;
         if let Some(at) = repository.delete_at {
-            let is_due = at.0 <= now || store.is_full;
-            return (is_due && may_delete).then_some(MirrorJob::Delete);
+            let is_due = at.0 <= now || store.spare() == 0;
+            let may_delete = may_delete && is_due && !self.is_needed_as_base(&repository.id, &store.id);
+            return may_delete.then_some(MirrorJob::Delete);
         }
         if own.is_damaged {
             return Some(MirrorJob::Fill {
@@ -145,7 +151,8 @@ impl StoreMap<'_> {
             let is_gone = listed.all(|store| at.0 <= self.now && !self.contains(store));
             return is_gone.then_some(Step::RemoveRecord);
         }
-        if !self.state.is_online(&repository.id) {
+        // A first save stays in the stores for which its room was checked.
+        if !self.state.is_online(&repository.id) || repository.head.saves == 0 {
             return None;
         }
         let chosen = self.choose(repository);
@@ -213,27 +220,27 @@ impl Repository {
 /// Applies the next step of each repository.
 pub(crate) fn review(txn: &mut Txn<'_>, ids: &[RepositoryId]) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
-    for id in ids {
-        let Some(old) = txn.state().repository(id) else {
-            continue;
-        };
-        let mut repository = Repository::clone(old);
-        match txn.state().store_map(txn.now().0).next_step(old) {
-            None => continue,
-            Some(Step::RemoveRecord) => {
-                txn.remove_without_event::<Repository>(id);
+    let stores = txn.state().store_map(txn.now().0);
+    let repositories = ids.iter().filter_map(|id| txn.state().repository(id));
+    let steps: Vec<_> = repositories
+        .filter_map(|old| Some((stores.next_step(old)?, Repository::clone(old))))
+        .collect();
+    for (step, mut repository) in steps {
+        match step {
+            Step::RemoveRecord => {
+                txn.remove_without_event::<Repository>(&repository.id);
                 continue;
             }
-            Some(Step::Add(store)) => {
+            Step::Add(store) => {
                 // The new mirror may replace an existing one. That deletion needs a recent check of the mirrors that stay.
                 repository.request_checks(txn.now());
                 repository.mirrors.insert(store, empty(txn));
             }
-            Some(Step::Discard(store)) => {
+            Step::Discard(store) => {
                 repository.mirrors.remove(&store);
                 repository.surplus.insert(store);
             }
-            Some(Step::Forget(store)) => {
+            Step::Forget(store) => {
                 repository.mirrors.remove(&store);
                 repository.surplus.remove(&store);
             }
@@ -248,9 +255,22 @@ pub(crate) fn report(txn: &mut Txn<'_>, op: &ReportMirror) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
     let now = txn.now();
     let fresh = empty(txn);
+    if let MirrorResult::Deleted(sizes) = &op.result {
+        for (id, size) in sizes {
+            update(txn, id, |relative| {
+                if relative
+                    .mirrors
+                    .get(&op.store)
+                    .is_some_and(|mirror| mirror.has(relative.head.saves))
+                {
+                    relative.size.shared = size.shared;
+                }
+            });
+        }
+    }
     let is_changed = update(txn, &op.repository, |repository| {
         let Some(mirror) = repository.mirrors.get_mut(&op.store) else {
-            if op.result == MirrorResult::Deleted {
+            if matches!(op.result, MirrorResult::Deleted(_)) {
                 repository.surplus.remove(&op.store);
             } else if op.result == MirrorResult::Found && !repository.surplus.contains(&op.store) {
                 // The unlisted folder may be the best copy that is left. List it as damaged, so that its store checks all files.
@@ -282,7 +302,13 @@ pub(crate) fn report(txn: &mut Txn<'_>, op: &ReportMirror) -> Applied {
                 mirror.is_damaged = true;
                 mirror.since = fresh.since;
             }
-            MirrorResult::Deleted => {
+            MirrorResult::Behind(head) => {
+                // The heads of the mirrors now tell which saves can be read.
+                repository.is_damaged = false;
+                mirror.is_damaged = false;
+                mirror.head = head.clone();
+            }
+            MirrorResult::Deleted(_) => {
                 repository.mirrors.remove(&op.store);
             }
             MirrorResult::Found => {}

@@ -1,26 +1,28 @@
-//! Chooses the stores of a repository, and computes how many machines can fail.
+//! Chooses the stores of a repository, and finds the losses that a save survives.
 //!
 //! The rule: a repository is in a bucket, or else in two folders on different machines. Both answers come from the current
 //! records of the members, so they follow a store that has moved to another machine.
 
+use std::cell::OnceCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use regent_types::{NodeId, StoreId};
+use regent_types::{NodeId, RepositoryId, StoreId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::faults::{self, HomeFault};
-use crate::limits::MIRRORS;
-use crate::record::{Repository, Save, Saves};
+use crate::record::{Repository, Save, Saves, Store};
 use crate::state::State;
 
 /// The stores of all members at one time.
 #[derive(Debug)]
 pub struct StoreMap<'a> {
-    pub(super) state: &'a State,
+    pub(in crate::homes::saves) state: &'a State,
     /// Cluster time in milliseconds.
-    pub(super) now: u64,
+    pub(in crate::homes::saves) now: u64,
     stores: BTreeMap<&'a StoreId, StoreFacts<'a>>,
+    /// Computed at its first use, because that visits all homes.
+    pub(super) returning_bytes: OnceCell<u64>,
 }
 
 /// One store, which several members can share.
@@ -72,6 +74,7 @@ impl State {
             state: self,
             now,
             stores,
+            returning_bytes: OnceCell::new(),
         }
     }
 }
@@ -84,21 +87,9 @@ impl<'a> StoreMap<'a> {
         }
     }
 
-    /// Returns the number of machines that can be destroyed without the loss of a save, or `None` if any number can. Saves that
-    /// are lost already do not count; the status names their homes.
-    pub fn failure_tolerance(&self) -> Option<usize> {
-        if self.state.awaits_stores() {
-            return Some(0);
-        }
-        let saves = self.state.all_saves().values().flat_map(|saves| saves.kept());
-        let of_saves = saves.map(|save| self.protection(save));
-        let of_next_save = self.protection_by(self.stores.keys().copied());
-        let all = of_saves.chain([of_next_save]);
-        match all.filter(|protection| *protection != Protection::Lost).min()? {
-            Protection::Lost | Protection::OneMachine => Some(0),
-            Protection::Mirrored => Some(MIRRORS - 1),
-            Protection::Bucket => None,
-        }
+    /// Returns the losses that a save could survive if it were made now.
+    pub(crate) fn protection_of_next_save(&self) -> Protection {
+        self.protection_by(self.stores.keys().copied())
     }
 
     /// Returns true if the stores can protect saves when all of them work.
@@ -161,29 +152,76 @@ impl<'a> StoreMap<'a> {
 
     /// Returns the stores that should have a repository. They are fewer than two if no other one can take it.
     pub(super) fn choose(&self, repository: &Repository) -> Vec<&'a StoreId> {
-        let mut candidates: Vec<_> = self.stores.keys().copied().collect();
-        candidates.retain(|store| self.can_keep(store, repository));
-        // Prefer buckets, then undamaged mirrors, then mirrors with more saves. The hash spreads new repositories evenly.
-        candidates.sort_by_cached_key(|store| {
-            let progress = repository
-                .mirrors
-                .get(*store)
-                .map(|mirror| (!mirror.is_damaged, mirror.head.saves));
-            let tie_breaker = xxh3_64(format!("{}/{store}", repository.id).as_bytes());
-            (Reverse(self.is_bucket(store)), Reverse(progress), tie_breaker)
-        });
-        let Some((first, others)) = candidates.split_first() else {
-            return Vec::new();
+        let progress = |store: &StoreId| {
+            let mirror = repository.mirrors.get(store);
+            mirror.map(|mirror| (!mirror.is_damaged, mirror.head.saves))
         };
-        if self.is_bucket(first) {
-            return vec![first];
+        let (mut candidates, others): (Vec<_>, Vec<_>) = self
+            .stores
+            .keys()
+            .copied()
+            .partition(|store| repository.mirrors.contains_key(*store));
+        candidates.retain(|store| self.can_keep(store, repository));
+
+        // Usually the mirrors can stay. Other stores are ranked only if they cannot, because that visits the related repositories.
+        let are_enough = self.spread(&candidates) > Protection::OneMachine
+            && candidates.iter().any(|store| !self.stores[*store].is_full);
+        for store in others {
+            if (!are_enough || self.is_bucket(store)) && self.can_keep(store, repository) {
+                candidates.push(store);
+            }
         }
+        if !are_enough {
+            self.rank(&mut candidates, &repository.id);
+        }
+        // Prefer undamaged mirrors, then mirrors with more saves.
+        candidates.sort_by_key(|store| Reverse(progress(store)));
+        self.pick(candidates)
+    }
+
+    /// Returns the stores for a repository that begins without files.
+    pub(super) fn choose_new(&self, id: &RepositoryId) -> Vec<&'a StoreId> {
+        let mut candidates: Vec<_> = self.stores.keys().copied().collect();
+        candidates.retain(|store| {
+            let facts = &self.stores[*store];
+            facts.stays && !facts.is_full && self.state.online_store(store).is_some()
+        });
+        candidates.sort_by_cached_key(|store| self.rank_by_room(store, id));
+        self.pick(candidates)
+    }
+
+    /// Sorts stores for a new mirror. Those with related repositories come first, because they have most of its files.
+    fn rank(&self, stores: &mut [&'a StoreId], id: &RepositoryId) {
+        stores.sort_by_cached_key(|store| {
+            let mut relatives = self.state.relatives_of(id);
+            let has_relative = relatives.any(|other| other.mirrors.contains_key(*store));
+            (!has_relative, self.rank_by_room(store, id))
+        });
+    }
+
+    /// Prefers a store with twice the room of another. Among similar ones, the hash spreads the homes evenly.
+    fn rank_by_room(&self, store: &StoreId, id: &RepositoryId) -> impl Ord + use<> {
+        let spare = self.state.online_store(store).map_or(0, Store::spare);
+        let tie_breaker = xxh3_64(format!("{}/{store}", id.series()).as_bytes());
+        (Reverse(spare.checked_ilog2()), tie_breaker)
+    }
+
+    /// Picks a bucket, or else the best store that takes saves and the best one on another machine.
+    fn pick(&self, mut best_first: Vec<&'a StoreId>) -> Vec<&'a StoreId> {
+        if let Some(bucket) = best_first.iter().find(|store| self.is_bucket(store)) {
+            return vec![bucket];
+        }
+        if best_first.is_empty() {
+            return best_first;
+        }
+        let with_room = best_first.iter().position(|store| !self.stores[*store].is_full);
+        let first = best_first.remove(with_room.unwrap_or(0));
         // A second store on the same machine still helps against damage, and against the loss of one disk.
-        let second = others
+        let second = best_first
             .iter()
             .find(|other| self.are_apart(first, other))
-            .or(others.first());
-        [first].into_iter().chain(second).copied().collect()
+            .or(best_first.first());
+        [first].into_iter().chain(second.copied()).collect()
     }
 
     fn can_keep(&self, store: &StoreId, repository: &Repository) -> bool {
@@ -191,10 +229,11 @@ impl<'a> StoreMap<'a> {
         if !facts.stays || repository.surplus.contains(store) {
             return false;
         }
-        match repository.mirrors.get(store) {
-            Some(mirror) => !facts.is_full || mirror.has(repository.head.saves),
-            None => !facts.is_full && self.state.online_store(store).is_some(),
+        if let Some(mirror) = repository.mirrors.get(store) {
+            return !facts.is_full || mirror.has(repository.head.saves);
         }
+        let online = self.state.online_store(store);
+        !facts.is_full && online.is_some_and(|new| self.has_room_for_mirror(repository, store, new.disk))
     }
 
     /// Returns true if a member has this store.

@@ -6,6 +6,7 @@ use regent_types::id::FileName;
 use regent_types::{HomeId, RepositoryId, Revision, StoreId, UserId};
 use serde::{Deserialize, Serialize};
 
+use crate::record::{Disk, Save};
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline};
 
@@ -23,8 +24,12 @@ pub struct Repository {
     pub homes: BTreeSet<HomeId>,
     /// Its last committed save.
     pub head: Head,
-    /// Size, as agents have reported it.
-    pub bytes: u64,
+    /// Save with which it began, if it is a fork.
+    pub base: Option<Save>,
+    /// Size, as a node has last measured it.
+    pub size: RepositorySize,
+    /// Bytes that its last save needs, as the agent has reported them. At most its size.
+    pub used_bytes: u64,
     /// True if a job could not read it from any store. It then takes no more saves.
     pub is_damaged: bool,
     /// Time from which nodes delete it. Set when the last home leaves; no home can return then.
@@ -39,6 +44,11 @@ impl Repository {
     /// Returns true if this home has written it. A copy only borrows a save, and may get another owner.
     pub fn is_of(&self, home: HomeId) -> bool {
         self.id.as_str().starts_with(&format!("{home}-"))
+    }
+
+    /// Returns the base of a fork until that has its first save.
+    pub fn open_base(&self) -> Option<&Save> {
+        self.base.as_ref().filter(|_| self.head.saves == 0)
     }
 }
 
@@ -57,9 +67,28 @@ impl Record for Repository {
 impl Correct for Repository {
     fn correct(&mut self, correction: Correction) {
         self.delete_at.correct(correction);
+        if let Some(base) = &mut self.base {
+            base.at.correct(correction);
+        }
         for mirror in self.mirrors.values_mut() {
             mirror.check_at.correct(correction);
         }
+    }
+}
+
+/// Size of a repository in a store.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepositorySize {
+    /// Bytes of all its files.
+    pub bytes: u64,
+    /// Part of them that an earlier repository has, too.
+    pub shared: u64,
+}
+
+impl RepositorySize {
+    /// Returns the bytes that count for this repository, so that a shared file counts once.
+    pub fn own(&self) -> u64 {
+        self.bytes.saturating_sub(self.shared)
     }
 }
 
@@ -103,6 +132,8 @@ pub struct Store {
     pub machine: Option<String>,
     /// True if it takes no more files.
     pub is_full: bool,
+    /// Disk of the folder; `None` for a bucket.
+    pub disk: Option<Disk>,
     /// False until the member has seen that no file is missing. The disk may be an older one after each start.
     pub is_checked: bool,
     /// Reason why the member has not been able to serve it for some time.
@@ -111,4 +142,14 @@ pub struct Store {
     pub manifest_error: Option<String>,
     /// Some of its repositories that the log does not know.
     pub unknown: Vec<RepositoryId>,
+}
+
+impl Store {
+    /// Returns the bytes for anything but new changes. See [`Disk::spare`].
+    pub fn spare(&self) -> u64 {
+        if self.is_full {
+            return 0;
+        }
+        self.disk.map_or(u64::MAX, |disk| disk.spare())
+    }
 }
