@@ -97,6 +97,7 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(snapshots::revert_home))
         .routes(routes!(snapshots::copy_home))
         .routes(routes!(snapshots::delete_snapshot))
+        .routes(routes!(snapshots::dismiss_notices))
         .routes(routes!(saved_files::home_history))
         .routes(routes!(saved_files::list_saved_files))
         .routes(routes!(saved_files::export_home))

@@ -1,15 +1,17 @@
 //! This node's store of homes: a folder or an S3 bucket, with one folder for each repository.
 //!
 //! Nodes have no use for the key of a repository: they know its files only by their lists and hashes. `remote` reaches the stores
-//! of other nodes, and `mirrored` all stores of one repository. `manifests` has the only files that change.
+//! of other nodes, and `mirrored` all stores of one repository. `sharing` gives a fork the files of its base, and `manifests` has the
+//! only files that change.
 //!
 //! Invariant: a file is complete and durable before its write succeeds. Only a repair replaces it, by one with the listed hash.
 
 pub(crate) mod manifests;
 pub(crate) mod mirrored;
 pub(crate) mod remote;
+mod sharing;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,8 +24,9 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode};
 use parking_lot::Mutex;
+use regent_linux::disk::DiskSpace;
 use regent_state::State;
-use regent_state::record::Store;
+use regent_state::record::{Disk, Store};
 use regent_types::id::{FileHash, FileName};
 use regent_types::save::list::FileList;
 use regent_types::{NodeId, RepositoryId, StoreId};
@@ -44,8 +47,6 @@ const MAX_VERIFIED: usize = 64;
 /// Number of files from which one list of a repository is faster than a request for each.
 const MAX_LOOKUPS: usize = 100;
 const CLUSTER_ID_CHARS: usize = 16;
-/// Free space that saves leave on a disk, because the log may be on it: a tenth, and at most this many bytes.
-const MAX_RESERVE_BYTES: u64 = 4 << 30;
 /// Time for other nodes to write their ids to a new bucket. Not every S3 server has conditional writes, so the last one wins.
 const SETTLE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -89,6 +90,10 @@ pub(crate) enum FileAction {
     Put,
     /// Checks that the file is a list, that it continues this one, and that the store has all of its files.
     Confirm(Option<FileName>),
+    /// Adds the file of that name from this repository.
+    Take(RepositoryId),
+    /// Returns the [size](regent_state::record::RepositorySize) of the whole repository, as JSON.
+    Measure,
 }
 
 /// Offset and maximum length of a part of a file, in bytes.
@@ -242,14 +247,21 @@ impl HomeStore {
 
     /// Returns true if a folder has no more than its reserve of space or inodes, after a write of this size.
     pub(crate) async fn is_full(&self, bytes: u64) -> bool {
-        let Some(folder) = self.folder.clone() else {
-            return false;
-        };
-        let Ok(Ok(disk)) = tokio::task::spawn_blocking(move || rustix::fs::statvfs(folder)).await else {
-            return false;
-        };
-        let reserve = (disk.f_blocks.saturating_mul(disk.f_frsize) / 10).min(MAX_RESERVE_BYTES);
-        disk.f_bavail.saturating_mul(disk.f_frsize) < reserve + bytes || disk.f_favail < disk.f_files / 100
+        self.disk().await.is_some_and(|disk| disk.room() <= bytes)
+    }
+
+    /// Returns the space on the disk of a folder. A disk that is short of inodes has none.
+    pub(crate) async fn disk(&self) -> Option<Disk> {
+        let folder = self.folder.clone()?;
+        let DiskSpace { free, size } = tokio::task::spawn_blocking(move || DiskSpace::of(&folder))
+            .await
+            .ok()?
+            .ok()?;
+        let has_inodes = free.files >= size.files / 100;
+        (size.bytes > 0).then_some(Disk {
+            free: if has_inodes { free.bytes } else { 0 },
+            size: size.bytes,
+        })
     }
 
     /// Reads or adds a file. The result is empty for a write, and for a file that does not exist.
@@ -271,6 +283,10 @@ impl HomeStore {
                 hash: Some(hash),
             } => return self.read_part(request, *range, hash).await,
             FileAction::Put => self.write(content.len(), self.add(&path, content)).await?,
+            FileAction::Take(base) => self.share(base, repository, name).await?,
+            FileAction::Measure => {
+                return Ok(serde_json::json!(self.size(repository).await?).to_string().into());
+            }
             FileAction::Confirm(previous) => {
                 let list = self.list(repository, name).await?;
                 if list.previous() != previous.as_ref() {
@@ -366,6 +382,26 @@ impl HomeStore {
             self.objects.head(&path).await?;
         }
         Ok(())
+    }
+
+    /// Returns the lists that a repository has, including those of failed saves. Leaves out damaged ones.
+    pub(crate) async fn lists(
+        &self,
+        repository: &RepositoryId,
+    ) -> Result<BTreeMap<FileName, FileList>, StoreError> {
+        let mut lists = BTreeMap::new();
+        let mut files = self.objects.list(Some(&format!("{repository}/lists").into()));
+        while let Some(file) = files.try_next().await? {
+            let Ok(name) = format!("lists/{}", file.location.filename().unwrap_or_default()).parse() else {
+                continue;
+            };
+            match self.list(repository, &name).await {
+                Ok(list) => drop(lists.insert(name, list)),
+                Err(StoreError::Damaged) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(lists)
     }
 
     /// Writes a file that is missing or damaged. The caller has checked the hash of the content.

@@ -5,7 +5,7 @@
 use regent_state::State;
 use regent_state::record::{Action, Command, Payload, Session};
 use regent_types::duration::HumanDuration;
-use regent_types::frame::{RemoveHome, SessionTarget, StartSession, StopSession};
+use regent_types::frame::{RemoveHome, SessionTarget, StartSession, StopSession, WakeSession};
 use regent_types::session::Resources;
 use regent_types::{Cpu, HomeId, Memory};
 use serde_json::{Map, Value, json};
@@ -45,6 +45,7 @@ pub(crate) fn of(state: &State, command: &Command) -> Value {
             delete_pvc: home_id.is_some(),
             grace_ms: None,
         }),
+        (Action::WakeSession, Some(session), _) if !is_streamspace() => json!(wake(state, target, session)),
         (Action::StartSession | Action::HibernateSession | Action::WakeSession, ..) => json!(target),
         (Action::Custom(_), ..) => return custom(text, Some(&target)),
     };
@@ -102,6 +103,16 @@ fn start(
         idle_timeout: span(session.options.idle_timeout),
         max_session_duration: span(session.options.max_duration),
         tags: session.tags.to_vec(),
+    }
+}
+
+fn wake(state: &State, target: SessionTarget, session: &Session) -> WakeSession {
+    let home_id = session.home.id();
+    WakeSession {
+        target,
+        home_id,
+        home_origin: home_id.and_then(|id| state.saves(&id)?.required_origin()),
+        home_assignment: home_id.and_then(|id| Some(state.home(&id)?.assignment)),
     }
 }
 

@@ -164,6 +164,7 @@ fn describe(app: &AppState, view: &View, problems: Vec<ClusterProblem>) -> Clust
         feature_level: view.state.feature_level(),
         problems,
         failure_tolerance: tolerance::failure_tolerance(app, &view.state),
+        excepted_homes: tolerance::excepted_homes(app, &view.state),
         unsaved_homes: tolerance::unsaved_homes(&view.state),
         awaited_stores: view.state.awaited_stores().map(|(id, _)| id.clone()).collect(),
         home_stores: view.state.stores().map(|(node, _)| node).collect(),

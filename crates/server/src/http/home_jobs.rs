@@ -61,6 +61,9 @@ pub(super) struct File {
     offset: Option<u32>,
     /// Maximum number of bytes to read [default: the whole file].
     length: Option<u32>,
+    /// Adds the file of that name from the base of the repository, instead of the body.
+    #[serde(default)]
+    take: bool,
 }
 
 /// List an agent's work on homes
@@ -167,37 +170,49 @@ pub(super) async fn report_job(
         home_id: home,
         ticket,
         repository,
-        stored_bytes,
         list,
         origin,
         result,
     } = request.json()?;
     let mut upload = None;
-    if let (JobResult::Saved { .. }, Some(id), Some(list)) = (&result, &repository, list)
-        && list.is_list()
-        && let Some(granted) = view.state.writable_repository(&agent, id)
-    {
-        let confirmed = mirrored(&request.app, &view.state, granted).confirm(list).await;
-        upload = Some(confirmed.map_err(|error| store_error(&view.state, id, error))?);
+    let mut size = None;
+    if let Some(granted) = (repository.as_ref()).and_then(|id| view.state.writable_repository(&agent, id)) {
+        let stores = mirrored(&request.app, &view.state, granted);
+        match (&result, list) {
+            (JobResult::Saved { .. }, Some(list)) if list.is_list() => {
+                let confirmed = stores.confirm(list).await;
+                let confirmed = confirmed.map_err(|error| store_error(&view.state, &granted.id, error))?;
+                size = stores.measure(Some(&confirmed.stores)).await;
+                upload = Some(confirmed);
+            }
+            (JobResult::Progress(_) | JobResult::Failed { .. }, _) => size = stores.measure(None).await,
+            _ => {}
+        }
     }
     let result = match result {
         JobResult::Progress(bytes) => operation::JobResult::Progress(bytes),
         JobResult::Saved {
             save,
             bytes,
+            used,
             exact,
+            recent,
+            read_errors,
             last,
             changing,
             skipped,
         } => operation::JobResult::Saved {
             save,
             bytes,
+            used,
             exact,
+            recent,
+            read_errors,
             last,
             changing: cut(changing),
             skipped: skipped.map(cut),
         },
-        JobResult::Late => operation::JobResult::Late,
+        JobResult::Behind => operation::JobResult::Behind,
         JobResult::Restored => operation::JobResult::Restored,
         JobResult::Missing => operation::JobResult::Missing,
         JobResult::Found => operation::JobResult::Found,
@@ -211,7 +226,7 @@ pub(super) async fn report_job(
         home,
         ticket,
         repository,
-        stored_bytes,
+        size,
         upload,
         origin,
         result,
@@ -287,7 +302,7 @@ pub(super) async fn read_file(
 /// Add a file to a repository
 ///
 /// For the agent that saves the home. A file has at most 64 MiB, and the SHA-256 that its name contains. An existing file stays as
-/// it is. Answers 409 if the stores are full.
+/// it is. Answers 409 if the stores are full, and 404 if the base lacks a file to take.
 #[utoipa::path(put, path = "/api/v1/agents/{id}/homes/files", tag = "agents", operation_id = "addRepositoryFile",
     params(("id" = AgentId, Path, description = "Agent id"), PresentedKey, File),
     request_body(content = inline(Binary), content_type = "application/octet-stream"),
@@ -318,7 +333,24 @@ pub(super) async fn add_file(
     let granted = state
         .writable_repository(&id, &file.repository)
         .ok_or_else(|| not_granted(&id))?;
-    if state.exceeds_store_quota(granted) {
+    if file.take {
+        let base = granted.open_base().filter(|_| file.name.is_shareable());
+        let base = base.ok_or_else(|| {
+            ApiError::field(
+                "take",
+                "is only for packs and index files of a first save with a base",
+            )
+        })?;
+        return match mirrored(&app, state, granted)
+            .take(&file.name, &base.repository)
+            .await
+        {
+            Ok(()) => Ok(StatusCode::NO_CONTENT.into_response()),
+            Err(error @ StoreError::Damaged) => Err(ApiError::new(Code::FileNotFound, error.to_string())),
+            Err(error) => Err(store_error(state, &granted.id, error)),
+        };
+    }
+    if state.is_at_store_quota(granted.payer) {
         let detail = "the saves of its owner have reached their quota in the store; delete snapshots, or let an admin \
                       empty the trash or raise the disk quota";
         return Err(ApiError::new(Code::QuotaExceeded, detail));

@@ -226,7 +226,9 @@ pub(super) fn view_in(state: &State, home: &record::Home) -> api::Home {
         saves: saves
             .map(|saves| super::save_status::view(saves, Some(state)))
             .unwrap_or_default(),
-        bytes: home.bytes.or_else(|| Some(saves?.history.latest.as_ref()?.bytes)),
+        bytes: (saves.and_then(|saves| saves.history.latest.as_ref()))
+            .map(|save| save.bytes)
+            .or(home.bytes),
         session: state.session_in(home).map(|session| session.name.clone()),
         bound: state.is_bound(home),
         ..view(home)

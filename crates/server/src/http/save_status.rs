@@ -6,7 +6,7 @@ use regent_types::Memory;
 use regent_types::agent::DrainStatus;
 use regent_types::home::{HomeSaves, Snapshot};
 
-use crate::status::saves::{inexact, name};
+use crate::status::saves::name;
 
 /// Homes that are named in one list.
 const MAX_NAMED: usize = 10;
@@ -26,6 +26,8 @@ pub(super) fn view(saves: &Saves, state: Option<&State>) -> HomeSaves {
             saves.obstacle()
         }
         .cloned(),
+        skipped: Some(saves.history.skipped.clone()).filter(|skipped| !skipped.is_empty()),
+        notices: saves.history.notices.clone(),
     }
 }
 
@@ -86,9 +88,8 @@ pub(super) fn note(state: &State, saves: &Saves) -> Option<String> {
         .obstacle()
         .cloned()
         .or(transfer)
-        .or_else(|| saves.lateness())
+        .or_else(|| saves.shortfall())
         .or_else(|| state.failed_rescue(saves))
-        .or_else(|| inexact(saves))
 }
 
 /// Returns the progress of a drain. `state` can be older than `agent`: a follower answers a write before it applies it.

@@ -226,7 +226,8 @@ pub(super) fn view_in(
             .as_ref()
             .and_then(|saves| super::save_status::note(state, saves))
     };
-    shown.save_status.clone_from(&files);
+    let notice = saves.as_ref().and_then(|saves| saves.history.notices.last());
+    shown.save_status = files.as_ref().or(notice).cloned();
     if record.state.is_restoring() && record.note.is_none() && files.is_some() {
         // It is the reason for the start that follows.
         shown.reason.clear();

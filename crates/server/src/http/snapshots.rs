@@ -122,6 +122,20 @@ pub(super) async fn delete_snapshot(
     .await
 }
 
+/// Dismiss the notices of a home
+///
+/// Empties `notices`. Rescued snapshots stay.
+#[utoipa::path(delete, path = "/api/v1/homes/{name}/notices", tag = "homes", operation_id = "dismissHomeNotices",
+    params(("name" = HomeName, Path, description = "Name of the home"), Owner),
+    responses((status = 200, description = "The home", body = api::Home), WriteProblems))]
+pub(super) async fn dismiss_notices(
+    Name(name): Name<HomeName>,
+    Query(owner): Query<Owner>,
+    request: WriteRequest,
+) -> Result<Response> {
+    respond(&request, owner, name, SaveRequest::DismissNotices, StatusCode::OK).await
+}
+
 /// Get the key of a home
 ///
 /// With it and access to the store, `restic` restores the home without a cluster. Needs the same rights as an export.

@@ -128,7 +128,7 @@ codes! {
     StoreOffline, "store_offline", "node", Error, RESTART,
         "mount or repair the disk of the store, or the access to its bucket";
     StoreFull, "store_full", "node", Error, NONE,
-        "free some space, or enlarge the disk of the store";
+        "enlarge the disk of the store, or free space on it; `regent home delete` deletes snapshots and erases homes in the trash";
     ManifestsOutdated, "manifests_outdated", "node", Error, RESTART,
         "repair the store, so that the node can read and write its folder `manifests`";
     UnknownRepositories, "unknown_repositories", "node", Error, RESTART,
@@ -140,6 +140,12 @@ codes! {
         "give a node on another machine a `--home-store`, or use a bucket";
     MirrorsMissing, "mirrors_missing", "cluster", Error, MAINTENANCE,
         "switch off no machine, and check that stores on two machines are online and have room";
+    NoRoomForLoss, "no_room_for_loss", "cluster", Error, RESTART,
+        "enlarge the disks of the agents or add a machine; or delete homes and snapshots that are no longer needed";
+    RotationLacksRoom, "rotation_lacks_room", "cluster", Error, RESTART,
+        "enlarge the disks of the stores, raise the quota, or delete snapshots; old history also frees room within a week";
+    OldKeyOpensSaves, "old_key_opens_saves", "cluster", Warning, NONE,
+        "wait; the homes are uploaded with a new password one at a time, each at one of its next saves";
     AgentCopied, "agent_copied", "agent", Error, NONE,
         "if the refused machine is the copy, run `regent leave` on it, or switch it off; to keep it instead, switch the other one \
          off, and restart its agent with a new token from `regent agent token {id}`";
@@ -173,7 +179,7 @@ codes! {
         "read `regent session logs {id}`, and correct the program or the readiness check of its template";
     HomeUnprotected, "home_unprotected", "home", Error, RESTART,
         "remove the cause that the message names; the next save follows automatically";
-    SavesLate, "saves_late", "home", Error, MAINTENANCE,
+    SavesLate, "saves_late", "home", Error, RESTART,
         "check the load and the log of its agent; if the home is only large, use `saveExclude` or raise `saveInterval` in its \
          template";
     SavesDamaged, "saves_damaged", "home", Error, RESTART,

@@ -3,18 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use regent_state::record::{Folder, Home, HomeState, Saves, Store};
-use regent_state::{State, WAITS_FOR_STORES};
-use regent_types::{NodeId, Time};
+use regent_state::{Coverage, Rekeying, State, WAITS_FOR_STORES};
+use regent_types::NodeId;
 
 use super::tolerance;
 use crate::app::AppState;
 use crate::problems::{Finding, MAX_FINDINGS, ProblemCode, Readers};
 
-/// Age in milliseconds from which the last exact save is a problem, for a home that would go back to it.
-const LONG_INEXACT_MS: u64 = 3_600_000;
-
 pub(super) fn find(app: &AppState, state: &State) -> Vec<Finding> {
     let mut found = Vec::from_iter(tolerance::lack_of_mirrors(app, state));
+    found.extend(tolerance::lack_of_room(state));
+    found.extend(of_rotation(state));
     if state.has_unfetched_key() && !app.options().dev {
         let message =
             "only the nodes have the recovery key, so no backup and no save could be opened after their loss";
@@ -34,9 +33,31 @@ pub(super) fn find(app: &AppState, state: &State) -> Vec<Finding> {
     }
     // The records of homes are outdated until then.
     if !state.awaits_stores() {
-        found.extend(of_homes(state));
+        found.extend(of_homes(state, app.node().cluster_now()));
     }
     found
+}
+
+/// Returns a problem while the key from before a rotation opens new saves. A home that is not in use gets none of those.
+fn of_rotation(state: &State) -> Option<Finding> {
+    let in_use = state
+        .all_saves()
+        .values()
+        .filter(|saves| saves.is_enabled() && !saves.is_final());
+    let waiting: Vec<_> = in_use.filter(|saves| state.has_former_key(saves)).collect();
+    // The smallest home is the first that fits.
+    let smallest = waiting.iter().min_by_key(|saves| saves.bytes())?;
+    let message = format!(
+        "the key from before the rotation still opens the new saves of {} homes",
+        waiting.len()
+    );
+    Some(match state.rekeying(smallest)? {
+        Rekeying::Due | Rekeying::Queued => Finding::of_cluster(ProblemCode::OldKeyOpensSaves, message),
+        Rekeying::LacksRoom => Finding::of_cluster(
+            ProblemCode::RotationLacksRoom,
+            format!("{message}, because the stores or quotas have no room to upload them again"),
+        ),
+    })
 }
 
 /// A store that is offline is reported by its node, long before the log has that.
@@ -73,7 +94,7 @@ fn of_store(state: &State, node: NodeId, store: &Store) -> Vec<Finding> {
     found
 }
 
-fn of_homes(state: &State) -> Vec<Finding> {
+fn of_homes(state: &State, now: u64) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut add = |code, home: &Home, fault: &str| {
         let id = format!("{}/{}", home.user, home.name);
@@ -83,7 +104,7 @@ fn of_homes(state: &State) -> Vec<Finding> {
     };
     let mut counts = BTreeMap::<_, usize>::new();
     for (saves, why) in unprotected(state) {
-        let code = code_of(state, saves);
+        let code = code_of(state, saves, now);
         let count = counts.entry(code).or_default();
         *count += 1;
         if *count <= MAX_FINDINGS
@@ -107,7 +128,7 @@ fn of_homes(state: &State) -> Vec<Finding> {
 }
 
 /// Returns the kind of an unprotected home's problem. The faults of machines come first, so that no odd file hides one.
-fn code_of(state: &State, saves: &Saves) -> ProblemCode {
+fn code_of(state: &State, saves: &Saves, now: u64) -> ProblemCode {
     let latest = saves.history.latest.as_ref();
     let has_lost_agent = saves.is_abandoned || state.agent(&saves.writer).is_none_or(|agent| agent.is_lost);
     if has_lost_agent
@@ -116,18 +137,17 @@ fn code_of(state: &State, saves: &Saves) -> ProblemCode {
     {
         return ProblemCode::HomeUnprotected;
     }
+    if saves.history.has_read_errors || state.coverage(saves, now) == Coverage::Failing {
+        return ProblemCode::HomeUnprotected;
+    }
     if saves.obstacle().is_some() {
-        // Saves that only skip a file stay on time.
-        let skips_files = latest.is_some_and(|save| save.is_partial) && !saves.jobs.is_late;
-        let owner = state.home(&saves.id).and_then(|home| home.user_id);
-        let is_for_owner = skips_files || state.quota_at_limit(owner).is_some();
-        return if is_for_owner {
+        return if state.is_limited_by_quota(saves) {
             ProblemCode::HomeNotFullySaved
         } else {
             ProblemCode::HomeUnprotected
         };
     }
-    if saves.jobs.is_late {
+    if saves.is_behind() && !saves.needs_quiet_moment() {
         ProblemCode::SavesLate
     } else if saves.history.named().any(|one| !state.is_intact(&one.save)) {
         ProblemCode::SavesDamaged
@@ -136,28 +156,14 @@ fn code_of(state: &State, saves: &Saves) -> ProblemCode {
     }
 }
 
-pub(crate) fn inexact(saves: &Saves) -> Option<String> {
-    let latest = saves.history.latest.as_ref()?.at;
-    let exact = saves.restore_point()?.at;
-    (latest > exact.plus(LONG_INEXACT_MS)).then(|| {
-        format!(
-            "its files have changed during each save since {}",
-            Time::from(exact)
-        )
-    })
-}
-
-/// Returns the homes for which one more failure can cost more than the changes of one interval, with the reason.
+/// Returns the homes for which one more failure can cost more than the changes of three intervals, with the reason.
 fn unprotected(state: &State) -> impl Iterator<Item = (&Saves, String)> {
     let all = state.all_saves().values().filter(|saves| saves.is_enabled());
     all.filter_map(|saves| {
         if state.is_waiting_for_stores(saves.id) {
             return Some((&**saves, WAITS_FOR_STORES.to_owned()));
         }
-        Some((
-            &**saves,
-            state.lack_of_protection(saves).or_else(|| inexact(saves))?,
-        ))
+        Some((&**saves, state.lack_of_protection(saves)?))
     })
 }
 
@@ -188,7 +194,7 @@ pub(crate) fn gauges(state: &State, now: u64) -> [(&'static str, u64); 6] {
             state
                 .repositories()
                 .values()
-                .map(|one| one.bytes)
+                .map(|one| one.size.own())
                 .fold(0, u64::saturating_add),
         ),
         (

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use regent_state::record::HomeState;
-use regent_state::{State, StoreMap};
+use regent_state::{Coverage, State, StoreMap};
 
 use super::members::is_healthy;
 use crate::app::AppState;
@@ -19,6 +19,21 @@ pub(crate) fn failure_tolerance(app: &AppState, state: &State) -> usize {
     let of_quorum = quorum_tolerance(voters, voters_by_machine(app).into_values().collect());
     let of_saves = reachable_stores(app, state).failure_tolerance();
     of_quorum.min(of_saves.unwrap_or(usize::MAX))
+}
+
+/// Returns the number of saved homes that the failure tolerance does not cover, because of their files or their owner's quota.
+pub(crate) fn excepted_homes(app: &AppState, state: &State) -> usize {
+    let now = app.node().cluster_now();
+    let homes = state.all_saves().values();
+    homes
+        .filter(|saves| state.coverage(saves, now) == Coverage::Excepted)
+        .count()
+}
+
+/// Returns a problem if the homes of some machine would not fit on the others.
+pub(super) fn lack_of_room(state: &State) -> Option<Finding> {
+    let message = "if a machine is lost, the disks of the other agents may have no room for its homes";
+    (!state.has_room_for_loss(0)).then(|| Finding::of_cluster(ProblemCode::NoRoomForLoss, message))
 }
 
 /// Returns the number of persistent homes that no failure tolerance covers.

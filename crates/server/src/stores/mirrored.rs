@@ -7,10 +7,10 @@ use futures::future::join_all;
 use regent_raft::Node;
 use regent_state::State;
 use regent_state::operation::Upload;
-use regent_state::record::Repository;
-use regent_types::StoreId;
+use regent_state::record::{Repository, RepositorySize};
 use regent_types::id::{FileHash, FileName};
 use regent_types::save::list::FileList;
+use regent_types::{RepositoryId, StoreId};
 
 use super::{FileAction, FileRequest, HomeStore, Range, StoreError, remote};
 
@@ -59,6 +59,36 @@ impl<'a> Mirrored<'a> {
         self.ask_all(name, &FileAction::Put, content).await.map(drop)
     }
 
+    /// Lets all stores add a file of the base. `Damaged` means that each online store lacks it.
+    pub(crate) async fn take(&self, name: &FileName, base: &RepositoryId) -> Result<(), StoreError> {
+        let requests = self
+            .online
+            .iter()
+            .map(|store| self.ask(store, name, FileAction::Take(base.clone()), Bytes::new()));
+        let results = join_all(requests).await;
+        if results.iter().any(Result::is_ok) {
+            return Ok(());
+        }
+        let errors = results.into_iter().filter_map(Result::err);
+        let least_final = errors.min_by_key(|error| *error == StoreError::Damaged);
+        Err(least_final.unwrap_or(StoreError::Unreachable))
+    }
+
+    /// Returns the size in the first complete store that answers. With `stores`, only those are asked.
+    pub(crate) async fn measure(&self, stores: Option<&[StoreId]>) -> Option<RepositorySize> {
+        for &store in &self.online {
+            if is_complete(self.repository, store)
+                && stores.is_none_or(|stores| stores.contains(store))
+                && let Ok(size) = self
+                    .ask(store, &FileName::config(), FileAction::Measure, Bytes::new())
+                    .await
+            {
+                return serde_json::from_slice(&size).ok();
+            }
+        }
+        None
+    }
+
     /// Asks all stores whether they have the files of a new save. Fails unless a complete one has.
     pub(crate) async fn confirm(&self, list: FileName) -> Result<Upload, StoreError> {
         let previous = self.repository.head.list.clone();
@@ -85,12 +115,13 @@ impl<'a> Mirrored<'a> {
             }
         }
         let mut result = Err(StoreError::Unreachable);
+        let furthest = self.repository.mirrors.values().map(|mirror| &mirror.head).max();
         for store in self.online.iter().chain(&self.offline) {
             let action = FileAction::Get { range, hash: None };
             match self.ask(store, name, action, Bytes::new()).await {
                 Ok(content) if !content.is_empty() => return Ok(content),
                 // A mirror that is behind does not know whether the file exists.
-                Ok(_) if self.repository.mirrors[*store].head < self.repository.head => {}
+                Ok(_) if Some(&self.repository.mirrors[*store].head) < furthest => {}
                 other => result = result.or(other),
             }
         }

@@ -3,7 +3,7 @@
 //! Repairs and checks are separate loops, because a check of a large repository takes long. A check only reports damage; the repair
 //! then finds that in the log. Invariant: a job can be interrupted at any point, and its repetition copies no file twice.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use regent_state::operation::{MirrorResult, ReportMirror};
@@ -39,6 +39,14 @@ struct Keeper<'a> {
     store: &'a HomeStore,
 }
 
+/// Files that one round of checks has read. The repositories of a series share most, and are due at the same time.
+#[derive(Default)]
+struct Verified {
+    series: String,
+    /// Hash and inode of each file.
+    files: HashSet<(FileHash, u64)>,
+}
+
 /// Delay of a job that has failed.
 struct Backoff {
     job: MirrorJob,
@@ -69,6 +77,10 @@ impl Keeper<'_> {
         }
         // The node's own log may be as old as the disk.
         let view = self.cluster.read().await.ok()?;
+        // A restored cluster learns from the manifests which files its stores should have.
+        if view.state.awaits_stores() {
+            return None;
+        }
         let ticket = view.revision;
         let repositories = view.state.repositories().clone();
         drop(view);
@@ -101,12 +113,13 @@ impl Keeper<'_> {
             stores_changed = changed;
             drop(view);
 
+            let mut verified = Verified::default();
             for (id, job) in jobs {
                 let backoff = backoffs.get(&id);
                 if backoff.is_some_and(|backoff| Instant::now() < backoff.until) {
                     continue;
                 }
-                if let Err(error) = self.run_job(&id, &is_selected).await {
+                if let Err(error) = self.run_job(&id, &is_selected, &mut verified).await {
                     tracing::warn!(repository = %id, %error, "failed to update the copy of a repository; retrying");
                     let delay = backoff.map_or(POLL_INTERVAL, |backoff| MAX_BACKOFF.min(backoff.delay * 2));
                     backoffs.insert(
@@ -150,6 +163,7 @@ impl Keeper<'_> {
         &self,
         id: &RepositoryId,
         is_selected: impl Fn(&MirrorJob) -> bool,
+        verified: &mut Verified,
     ) -> Result<(), StoreError> {
         // Derive the job again, with a quorum: an outdated state could order the deletion of a mirror that is needed again.
         let view = self.cluster.read().await.map_err(|_| StoreError::Unreachable)?;
@@ -160,6 +174,11 @@ impl Keeper<'_> {
         let job = self.jobs(&view.state, [&*repository].into_iter()).remove(id);
         let sources = Mirrored::new(self.cluster.node(), Some(self.store), &view.state, &repository);
         let ticket = view.revision;
+        let is_new_copy =
+            matches!(job, Some(MirrorJob::Fill { after: 0, .. })) && !repository.mirrors[&own.id].is_damaged;
+        if is_new_copy && !self.has_room(&view.state, &repository, &own.id).await {
+            return Err(StoreError::Full);
+        }
         drop(view);
 
         let result = match job.filter(is_selected) {
@@ -173,11 +192,20 @@ impl Keeper<'_> {
             {
                 MirrorResult::Damaged
             }
-            Some(MirrorJob::Fill { after, head }) => {
-                self.fill(id, sources, after, &head).await?;
-                MirrorResult::Filled(head)
-            }
-            Some(MirrorJob::Check(head)) => match self.check(id, &head).await {
+            Some(MirrorJob::Fill { after, head }) => match self.fill(id, sources, after, &head).await {
+                Ok(()) => MirrorResult::Filled(head),
+                Err(StoreError::Damaged) if repository.mirrors[&own.id].is_damaged => {
+                    let whole = self.last_whole_save(id, &head).await?;
+                    // All files are there, but one has another content. Its repair goes on waiting for an intact copy.
+                    if whole.saves == head.saves {
+                        return Err(StoreError::Damaged);
+                    }
+                    tracing::warn!(repository = %id, has = whole.saves, of = head.saves, "no store has the files of the last saves; using earlier ones");
+                    MirrorResult::Behind(whole)
+                }
+                Err(error) => return Err(error),
+            },
+            Some(MirrorJob::Check(head)) => match self.check(id, &head, verified).await {
                 Ok(()) => MirrorResult::Checked,
                 Err(StoreError::Failed) if self.store.folder.is_none() => return Err(StoreError::Failed),
                 Err(_) => MirrorResult::Damaged,
@@ -187,10 +215,52 @@ impl Keeper<'_> {
                     tracing::warn!(repository = %id, %error, "failed to delete repository; retrying");
                     StoreError::Failed
                 })?;
-                MirrorResult::Deleted
+                MirrorResult::Deleted(self.store.sizes_of_relatives(id).await?)
             }
         };
         self.report(id, &own.id, ticket, result).await
+    }
+
+    /// Returns true if the disk has room for a second copy now. The files of an interrupted attempt need none.
+    async fn has_room(&self, state: &State, repository: &Repository, store: &StoreId) -> bool {
+        let mut disk = self.store.disk().await;
+        if let Some(disk) = &mut disk {
+            disk.free += self.store.size(&repository.id).await.map_or(0, |size| size.own());
+        }
+        let stores = state.store_map(state.cluster_time(self.cluster.node().log_now()));
+        stores.has_room_for_mirror(repository, store, disk)
+    }
+
+    /// Returns the last save up to `head` of which the store has all files.
+    ///
+    /// The list of `head` may be missing, so this follows the lists forwards. Failed saves have left lists too. Those that lead
+    /// furthest are the committed ones, except for the last one; with that, a restore may find its save incomplete.
+    async fn last_whole_save(&self, id: &RepositoryId, head: &Head) -> Result<Head, StoreError> {
+        let lists = self.store.lists(id).await?;
+        let mut successors = BTreeMap::<_, Vec<_>>::new();
+        for (name, list) in &lists {
+            successors.entry(list.previous()).or_default().push((name, list));
+        }
+
+        let mut best = Head::default();
+        let mut whole = vec![(0, None::<&FileName>)];
+        while let Some((saves, name)) = whole.pop() {
+            if saves > best.saves {
+                best = Head {
+                    saves,
+                    list: name.cloned(),
+                };
+            }
+            for (next, list) in successors.remove(&name).unwrap_or_default() {
+                let is_committed = saves + 1 < head.saves || Some(next) == head.list.as_ref();
+                match self.store.require_files(id, list).await {
+                    Ok(()) if is_committed => whole.push((saves + 1, Some(next))),
+                    Ok(()) | Err(StoreError::Damaged) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(best)
     }
 
     /// Copies the missing and damaged files of the saves from `head` back to `after`. Continues after a file that no store has.
@@ -201,15 +271,16 @@ impl Keeper<'_> {
         after: u32,
         head: &Head,
     ) -> Result<(), StoreError> {
+        let relatives = self.store.relatives(id).await?;
         let mut result = Ok(());
         let mut next = head.list.clone();
         for _ in after..head.saves {
             let name = next.ok_or(StoreError::Damaged)?;
             let hash = name.content_hash().ok_or(StoreError::Damaged)?;
-            self.fill_file(id, &mut sources, &name, &hash).await?;
+            self.fill_file(id, &relatives, &mut sources, &name, &hash).await?;
             let list = self.store.list(id, &name).await?;
             for (name, hash) in &list.0 {
-                match self.fill_file(id, &mut sources, name, hash).await {
+                match self.fill_file(id, &relatives, &mut sources, name, hash).await {
                     Err(StoreError::Damaged) => result = Err(StoreError::Damaged),
                     other => other?,
                 }
@@ -219,9 +290,11 @@ impl Keeper<'_> {
         result
     }
 
+    /// Gets a file from a related repository in this store, or else from another store. Mends all names of a damaged file.
     async fn fill_file(
         &self,
         id: &RepositoryId,
+        relatives: &[RepositoryId],
         sources: &mut Mirrored<'_>,
         name: &FileName,
         hash: &FileHash,
@@ -229,18 +302,58 @@ impl Keeper<'_> {
         if self.store.read(id, name, hash).await.is_ok() {
             return Ok(());
         }
-        let content = sources.read_intact(name, None, hash).await?;
-        self.store.repair(id, name, content).await
+        let relatives = if name.is_shareable() { relatives } else { &[] };
+        let mut damaged = Vec::new();
+        let mut damaged_inodes = Vec::from_iter(self.store.inode(id, name).await);
+        let mut intact = None;
+        for relative in relatives {
+            let Some(inode) = self.store.inode(relative, name).await else {
+                continue;
+            };
+            if damaged_inodes.contains(&inode) {
+                damaged.push(relative);
+            } else if intact.is_some() {
+                // Its own check reads it.
+            } else if self.store.read(relative, name, hash).await.is_ok() {
+                intact = Some(relative);
+            } else {
+                damaged_inodes.push(inode);
+                damaged.push(relative);
+            }
+        }
+
+        if let Some(relative) = intact {
+            self.store.share(relative, id, name).await?;
+        } else {
+            let content = sources.read_intact(name, None, hash).await?;
+            self.store.repair(id, name, content).await?;
+        }
+        for relative in damaged {
+            self.store.share(id, relative, name).await?;
+        }
+        Ok(())
     }
 
     /// Checks the hashes of all files, using the disk for half of the time. A bucket checks its own, and reads can cost money.
-    async fn check(&self, id: &RepositoryId, head: &Head) -> Result<(), StoreError> {
+    async fn check(&self, id: &RepositoryId, head: &Head, verified: &mut Verified) -> Result<(), StoreError> {
         if self.store.folder.is_none() {
             return self.require_files(id, head).await;
         }
+        if verified.series != id.series() {
+            verified.files.clear();
+            id.series().clone_into(&mut verified.series);
+        }
         for (name, hash) in self.files(id, head).await?.0 {
+            let file = (
+                hash,
+                self.store.inode(id, &name).await.ok_or(StoreError::Damaged)?,
+            );
+            if verified.files.contains(&file) {
+                continue;
+            }
             let began = Instant::now();
-            self.store.read(id, &name, &hash).await?;
+            self.store.read(id, &name, &file.0).await?;
+            verified.files.insert(file);
             sleep(began.elapsed()).await;
         }
         Ok(())

@@ -136,7 +136,7 @@ impl Watch<'_> {
 
     async fn describe(&mut self, store: &HomeStore, recorded: Option<&Store>) -> Store {
         let checked = timeout(CHECK_TIMEOUT, async {
-            Ok((self.identify(store).await?, store.is_full(ROOM_BYTES).await))
+            Ok((self.identify(store).await?, store.disk().await))
         })
         .await;
         let checked = checked.unwrap_or_else(|_| Err("it does not answer".to_owned()));
@@ -155,18 +155,23 @@ impl Watch<'_> {
             machine: store.folder.is_some().then(machine),
             is_checked: false,
             is_full: false,
+            disk: recorded.and_then(|old| old.disk),
             problem: None,
             manifest_error: store.manifest_error.lock().clone().map(cut),
             unknown: recorded.map(|old| old.unknown.clone()).unwrap_or_default(),
         };
         match (checked, recorded) {
-            (Ok((id, is_full)), _) => {
+            (Ok((id, disk)), _) => {
                 if id != own.id {
                     self.next_list = Instant::now();
                 }
                 own.is_checked = store.complete_as.lock().as_ref() == Some(&id) || self.is_unused(&id);
                 own.id = id;
-                own.is_full = is_full;
+                own.is_full = disk.is_some_and(|disk| disk.room() <= ROOM_BYTES);
+                let was_full = recorded.is_some_and(|old| old.is_full);
+                if own.is_full != was_full || disk.is_none_or(|disk| disk.replaces(own.disk)) {
+                    own.disk = disk;
+                }
             }
             (Err(_), Some(old)) if !is_offline || old.problem.is_some() => return old.clone(),
             (Err(error), _) => {

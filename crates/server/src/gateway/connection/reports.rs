@@ -9,8 +9,10 @@ use axum::http::Uri;
 use regent_state::operation::{
     CommandReport, OutcomeDetails, ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState,
 };
+use regent_state::record::Disk;
 use regent_state::{Operation, Outcome, Rejection, State, limits, record};
 use regent_types::command::{MAX_JSON_DEPTH, check_result, is_shallow};
+use regent_types::frame::DiskReport;
 use regent_types::frame::{
     AgentFrame, Complete, Exit, FailedFrame, Heartbeat, HomeSize, Homes, Progress, ServerFrame,
     SessionReport, Software,
@@ -299,6 +301,15 @@ impl Connection {
         let Some(known) = state.agent(&agent) else {
             return;
         };
+        // Only the rules for saved homes need the disk in the log.
+        let needs_disk = known.capabilities.machine.is_some() && state.stores().next().is_some();
+        let disk = heartbeat.disk.filter(|disk| needs_disk && disk.size > 0);
+        if let Some(disk) = disk.map(|DiskReport { free, size, .. }| Disk { free, size })
+            && disk.replaces(known.disk)
+        {
+            let agent = agent.clone();
+            self.report(ReportSubject::Agent, Operation::AgentDisk { agent, epoch, disk });
+        }
         let missing = heartbeat.missing.as_ref().unwrap_or(&known.missing);
         let missing = missing.intersection(&self.software).cloned().collect();
         if known.problem != problem || known.missing != missing {

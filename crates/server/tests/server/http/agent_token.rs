@@ -30,7 +30,7 @@ GET /agents/connect | as a further standby | agents/connect?agent_id=$agent&repl
 GET /agents/streams/{id} | without the id from `stream_open` | agents/streams/1-00000000000000000000000000000000?agent_id=$self
 GET /agents/{id}/homes | | agents/$self/homes | | $session
 POST /agents/{id}/homes/jobs | | agents/$self/homes/jobs | {"homeId":$home,"periodic":true} | password
-POST /agents/{id}/homes/reports | | agents/$self/homes/reports | {"homeId":$home,"ticket":0,"storedBytes":0,"result":"late"}
+POST /agents/{id}/homes/reports | | agents/$self/homes/reports | {"homeId":$home,"ticket":0,"result":"behind"}
 GET /agents/{id}/homes/files | | agents/$self/homes/files?repository=$repository&name=config
 PUT /agents/{id}/homes/files | | agents/$self/homes/files?repository=$repository&name=config | content
 GET /leases | | leases?limit=1000 | | agent/$agent

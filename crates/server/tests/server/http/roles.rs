@@ -99,7 +99,7 @@ POST /agents/$served/commands | the owner is a sender | {"action":"ping"}
 POST /agents/$served/commands | as before, with an action of sessions | {"action":"stop_session","sessionId":"$session"}
 GET /agents/$agent/homes | needs the key of the connection
 POST /agents/$agent/homes/jobs | needs the key of the connection | {"homeId":1,"periodic":false}
-POST /agents/$agent/homes/reports | needs the key of the connection | {"homeId":1,"ticket":1,"storedBytes":0,"result":"missing"}
+POST /agents/$agent/homes/reports | needs the key of the connection | {"homeId":1,"ticket":1,"result":"missing"}
 GET /agents/$agent/homes/files?repository=a&name=config | needs the key of the connection
 PUT /agents/$agent/homes/files?repository=a&name=config | needs the key of the connection
 DELETE /agents/$agent?force=true | | | ends
@@ -132,6 +132,7 @@ POST /homes/none/assign?user=$user | | {"user":"$user"} | 404
 POST /homes/none/save?user=$user | | | 404
 POST /homes/none/revert?user=$user | | {"snapshot":"a"} | 404
 POST /homes/none/copy?user=$user | | {"name":"a"} | 404
+DELETE /homes/none/notices?user=$user | | | 404
 DELETE /homes/none/snapshots?user=$user&snapshot=a | | | 404
 GET /homes/none/history?user=$user | | | 404
 GET /homes/none/files?user=$user | also needs the rights of `exec` | | 404
