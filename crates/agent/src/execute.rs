@@ -460,8 +460,39 @@ impl Executor {
                 let hibernated = self.keep_log(session, self.runtime.hibernate(session)).await;
                 hibernated.map(|observed| result_of(&observed))
             }
-            Action::Wake(session) => Ok(self.result_of_start(&self.runtime.wake(session).await?).await),
+            Action::Wake(session) => {
+                if let Some(home) = action::home_of(command) {
+                    self.check_home(session, home, false, command).await?;
+                }
+                Ok(self.result_of_start(&self.runtime.wake(session).await?).await)
+            }
         }
+    }
+
+    /// Fails if a program must not run in a home. If that is missing or outdated, ends the program `current`, because the
+    /// restore waits for its end.
+    async fn check_home(
+        &self,
+        current: &SessionRef,
+        home: HomeId,
+        may_create: bool,
+        command: &CommandFrame,
+    ) -> Result<(), RuntimeError> {
+        if let Some(assignment) = action::home_assignment_of(command) {
+            assignment::admit(&*self.runtime, home, assignment).await?;
+        }
+        let Some(saves) = &self.saves else {
+            return Ok(());
+        };
+        let origin = action::home_origin_of(command);
+        let checked = saves.check_home(&current.session, home, may_create, origin).await;
+        if matches!(checked, Err(RuntimeError::HomeNotFound { .. })) {
+            let stop = self.runtime.stop(current, Duration::ZERO);
+            self.logs
+                .save_during(&current.session, current.start_id, stop)
+                .await?;
+        }
+        checked
     }
 
     async fn start(
@@ -469,28 +500,16 @@ impl Executor {
         spec: &StartSpec,
         command: &CommandFrame,
     ) -> Result<serde_json::Value, RuntimeError> {
-        if let Some(assignment) = action::home_assignment_of(command) {
-            assignment::admit(&*self.runtime, spec.home.id, assignment).await?;
-        }
-
         // Upper bound of the ids of earlier starts of this session.
         let mut earlier = spec.start_id;
         earlier.revision.0 = earlier.revision.0.saturating_sub(1);
-        if let Some(saves) = &self.saves
-            && let Err(error) = saves.check_start(spec, action::home_origin_of(command)).await
-        {
-            // A restore waits for the end of the program that this start would have replaced.
-            if matches!(error, RuntimeError::HomeNotFound { .. }) {
-                let replaced = SessionRef {
-                    session: spec.session.clone(),
-                    start_id: earlier,
-                    token: spec.token,
-                };
-                let stop = self.runtime.stop(&replaced, Duration::ZERO);
-                self.logs.save_during(&spec.session, earlier, stop).await?;
-            }
-            return Err(error);
-        }
+        let replaced = SessionRef {
+            session: spec.session.clone(),
+            start_id: earlier,
+            token: spec.token,
+        };
+        self.check_home(&replaced, spec.home.id, spec.home.may_create, command)
+            .await?;
 
         let mut spec = self.disk.with_tolerance(spec).await?;
         folders::set_sources(&mut spec, &self.folders)?;

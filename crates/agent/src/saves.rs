@@ -5,11 +5,12 @@
 //! 1. `worker` waits until a job is due or the save interval is over, and then for a slot in its [`Lane`].
 //! 2. `jobs` asks the cluster for the job, compares it with the copy of the home on this disk, runs it, and reports the result.
 //! 3. `helper` starts the helper process, which reads or writes the files, and passes its requests to the store.
-//! 4. `notes` records which save the copy contains, for the next job.
+//! 4. `notes` records which save the copy contains, and `cache` keeps what the next save reads from the store.
 //!
 //! Invariant: a job can be interrupted at any point. The cluster derives the next one from its own state, and a copy is marked
 //! as incomplete before a restore touches it.
 
+mod cache;
 mod helper;
 mod jobs;
 mod notes;
@@ -24,17 +25,16 @@ use regent_client::Client;
 use regent_runtime::fence::Fence;
 use regent_runtime::saves::HomeAccess;
 use regent_runtime::stamps::HomeStamp;
-use regent_runtime::{Runtime, RuntimeError, StartSpec};
+use regent_runtime::{Runtime, RuntimeError};
 use regent_types::save::{ConnectionKey, HomeWork};
-use regent_types::{AgentId, Code, FencingToken, HomeId, Revision, UserName};
+use regent_types::{AgentId, Code, FencingToken, HomeId, Revision, SessionName, UserName};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument as _;
 
-use self::helper::Uploads;
-use self::jobs::{JobOutcome, Priority};
+use self::jobs::{Carryover, JobOutcome, Priority};
 use self::notes::Notes;
 use crate::options::Options;
 
@@ -207,12 +207,12 @@ impl SaveService {
             work.due = None;
             work.start_id = None;
             let _slot = self.slot(Lane::Awaited, &work.user).await;
-            let mut uploads = Uploads::default();
+            let mut carryover = Carryover::default();
             let mut leading = self.leading.subscribe();
             for _ in 0..LAST_SAVE_ATTEMPTS {
                 // A reconnect must not use up the attempts. `wait_for_lost_lead` limits this wait.
                 drop(leading.wait_for(Option::is_some).await);
-                if self.run_job(&work, Priority::Normal, &mut uploads).await == JobOutcome::Done {
+                if self.run_job(&work, Priority::Normal, &mut carryover).await == JobOutcome::Done {
                     return;
                 }
                 sleep(RETRY_INTERVAL).await;
@@ -236,14 +236,15 @@ impl SaveService {
         }
     }
 
-    /// Fails if the home of a start is only partly restored, was deleted outside of Regent, or is older than `origin`.
-    pub(crate) async fn check_start(
+    /// Fails if the home of a start or a wake is only partly restored, was deleted outside of Regent, or is older than `origin`.
+    pub(crate) async fn check_home(
         &self,
-        spec: &StartSpec,
+        session: &SessionName,
+        home: HomeId,
+        may_create: bool,
         origin: Option<Revision>,
     ) -> Result<(), RuntimeError> {
-        let session = spec.session.clone();
-        let home = spec.home.id;
+        let session = session.clone();
         if let Some(required) = origin
             && self.runtime.home_stamp(home, HomeStamp::Origin).await? < required
         {
@@ -251,7 +252,7 @@ impl SaveService {
             return Err(RuntimeError::HomeNotFound { session, home });
         }
 
-        if spec.home.may_create {
+        if may_create {
             return Ok(());
         }
         // A home without a note is complete.

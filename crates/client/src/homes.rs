@@ -196,6 +196,15 @@ impl Client {
         .map(drop)
     }
 
+    /// Removes the notices about lost and rescued work from a home.
+    ///
+    /// # Errors
+    /// `wrong_state` if the home is not saved; otherwise as [`Client::home`].
+    pub async fn dismiss_notices(&self, name: &HomeName, user: Option<&UserName>) -> Result<(), Error> {
+        let request = ApiRequest::delete(["homes", name.as_str(), "notices"]).query(selection(user, None));
+        self.send(request).await.map(drop)
+    }
+
     /// Returns the automatic saves and the snapshots of a home, newest first.
     ///
     /// # Errors

@@ -102,6 +102,23 @@ impl Client {
         request.content_type = "application/octet-stream";
         self.send(request).await.map(drop)
     }
+
+    /// Adds a pack or an index file of its base to a repository, durably and without a transfer.
+    ///
+    /// # Errors
+    /// `file_not_found` if no store has that file; `not_serving` if a store cannot be reached.
+    pub async fn take_repository_file(
+        &self,
+        agent: &AgentId,
+        key: ConnectionKey,
+        repository: &RepositoryId,
+        name: &FileName,
+    ) -> Result<(), Error> {
+        let mut request = file(Method::PUT, agent, key, repository, name).query([("take", true.to_string())]);
+        request.body = Some(Bytes::new());
+        request.content_type = "application/octet-stream";
+        self.send(request).await.map(drop)
+    }
 }
 
 fn file(

@@ -48,7 +48,7 @@ pub(crate) fn home_origin_of(command: &CommandFrame) -> Option<Revision> {
     command.payload.get("homeOrigin")?.as_u64().map(Revision)
 }
 
-/// Returns the assignment under which a start uses an existing home.
+/// Returns the assignment under which a start or a wake uses an existing home.
 pub(crate) fn home_assignment_of(command: &CommandFrame) -> Option<Revision> {
     command.payload.get("homeAssignment")?.as_u64().map(Revision)
 }

@@ -8,20 +8,24 @@ use regent_runtime::saves::{Access, HelperSpec, Thaw};
 use regent_saves::protocol::{self, Job, Mark, Outcome, Reply, Request, Task};
 use regent_types::id::{FileHash, FileName};
 use regent_types::save::list::FileList;
-use regent_types::save::{
-    Duty, EXPORT_FOLLOWS, HomeJob, JobReport, JobResult, MAX_UNREPORTED_BYTES, RepositoryKey,
-};
-use regent_types::{FencingToken, RepositoryId, Revision, SaveId, StartId};
+use regent_types::save::{Duty, EXPORT_FOLLOWS, HomeJob, JobReport, JobResult, RepositoryKey};
+use regent_types::{Code, FencingToken, RepositoryId, Revision, SaveId, StartId};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout};
 
 use super::SaveService;
+use super::cache::Cache;
 use crate::error_chain::error_chain;
 
 /// Time without a message after which a helper has failed. It reports each second, except while it syncs a disk.
 const SILENCE_TIMEOUT: Duration = Duration::from_mins(5);
 /// A file takes whole blocks in a store.
 const BLOCK_BYTES: u64 = 4_096;
+/// Stored bytes after which any job reports, so that a node counts them against the quota. A large upload reports after each
+/// eighth that it adds, because the node then lists all files.
+const MIN_REPORTED_BYTES: u64 = 32 << 20;
+/// Limit of the saves that go without a freeze after several were too short.
+const MAX_SKIPPED_FREEZES: u32 = 64;
 /// Interval at which an urgent job reports its progress. Each report is an entry in the log.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -60,6 +64,33 @@ struct Pack {
     bytes: u32,
 }
 
+/// Backoff for the freezes of a session. A freeze that ends before the helper has its copy only disturbs the user.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Freezes {
+    /// Freezes in a row that were too short.
+    failures: u32,
+    /// Requests to refuse before the next attempt.
+    skipped: u32,
+}
+
+impl Freezes {
+    fn admit(&mut self) -> bool {
+        let is_due = self.skipped == 0;
+        self.skipped = self.skipped.saturating_sub(1);
+        is_due
+    }
+
+    /// One failure costs nothing, because the machine may only have been busy.
+    fn record(&mut self, was_in_time: bool) {
+        if was_in_time {
+            *self = Self::default();
+            return;
+        }
+        self.skipped = (4_u32.saturating_pow(self.failures) - 1).min(MAX_SKIPPED_FREEZES);
+        self.failures = self.failures.saturating_add(1);
+    }
+}
+
 /// The agent's side of a helper.
 pub(super) struct Helper<'a> {
     saves: &'a SaveService,
@@ -76,6 +107,8 @@ pub(super) struct Helper<'a> {
     /// Origin that the copy has now.
     pub(super) origin: Revision,
     pub(super) uploads: Uploads,
+    pub(super) freezes: Freezes,
+    pub(super) cache: Option<Cache>,
     stored_bytes: u64,
     /// Part of `stored_bytes` that was reported to the cluster.
     reported_bytes: u64,
@@ -97,6 +130,8 @@ impl<'a> Helper<'a> {
             has_output: false,
             origin: Revision(0),
             uploads: Uploads::default(),
+            freezes: Freezes::default(),
+            cache: None,
             stored_bytes: 0,
             reported_bytes: 0,
             files: FileList::default(),
@@ -121,7 +156,7 @@ impl<'a> Helper<'a> {
         let job = self.job;
         let mut thaw = None::<Thaw>;
         let access = match task {
-            Task::Save { .. } | Task::Compare => Access::Read,
+            Task::Save(_) | Task::Compare => Access::Read,
             Task::Restore { .. } => Access::Write,
             Task::Export(..) => Access::None,
         };
@@ -171,26 +206,37 @@ impl<'a> Helper<'a> {
                     if access == Access::Read && self.stored_bytes < job.max_bytes =>
                 {
                     self.put(key, name.parse()?, body).await?;
-                    if self.stored_bytes - self.reported_bytes >= MAX_UNREPORTED_BYTES {
+                    if self.stored_bytes - self.reported_bytes
+                        >= MIN_REPORTED_BYTES.max(self.reported_bytes / 8)
+                    {
                         let reported = self.report(JobResult::Progress(progress)).await;
                         reported.map_err(|error| store_failure(&error))?;
                     }
                     true
                 }
-                (Request::Get { .. } | Request::Put(_), _) => false,
+                (Request::Take(name), Some(key)) if access == Access::Read => {
+                    self.take(key, name.parse()?).await?
+                }
+                (Request::Get { .. } | Request::Put(_) | Request::Take(_), _) => false,
                 (Request::Output, _) => {
                     self.write_output(&body).await?;
                     true
                 }
                 (Request::Freeze, _) => {
                     // Taking the id limits the helper to one freeze.
-                    if let Some(start) = self.start_id.take() {
+                    if let Some(start) = self.start_id.take()
+                        && self.freezes.admit()
+                    {
                         thaw = saves.homes().freeze(&job.home.session_id, start).await;
                     }
                     thaw.is_some()
                 }
                 (Request::Thaw, _) => match thaw.take() {
-                    Some(thaw) => thaw.await,
+                    Some(thaw) => {
+                        let was_in_time = thaw.await;
+                        self.freezes.record(was_in_time);
+                        was_in_time
+                    }
                     None => false,
                 },
                 (Request::Progress(bytes), _) => {
@@ -312,14 +358,41 @@ impl<'a> Helper<'a> {
         name: FileName,
         range: Option<(u32, u32)>,
     ) -> Result<Vec<u8>, Failure> {
+        if let Some(cache) = &mut self.cache
+            && let Some(content) = cache.get(&name, range).await
+        {
+            return Ok(content);
+        }
+        // A fork has its own configuration, and the files that its first save has added so far.
+        let is_own = name == FileName::config() || self.files.0.contains_key(&name);
+        let repository = key.base.as_ref().filter(|_| !is_own).unwrap_or(&key.id);
         let SaveService { client, agent, .. } = self.saves;
-        let read = |connection| client.repository_file(agent, connection, &key.id, &name, range);
+        let read = |connection| client.repository_file(agent, connection, repository, &name, range);
         let file = self.saves.send_across_reconnects(self.token, read).await;
         let content = file.map_err(|error| store_failure(&error))?;
+        if let Some(cache) = &mut self.cache {
+            cache.put(&name, range, &content).await;
+        }
         if name == FileName::config() {
             self.files.0.insert(name, protocol::file_hash(&content));
         }
         Ok(content)
+    }
+
+    /// Adds a file of the base to a fork. Returns false if the base lacks it.
+    async fn take(&mut self, key: &RepositoryKey, name: FileName) -> Result<bool, Failure> {
+        let Some(hash) = name.content_hash() else {
+            return Ok(false);
+        };
+        let SaveService { client, agent, .. } = self.saves;
+        let take = |connection| client.take_repository_file(agent, connection, &key.id, &name);
+        match self.saves.send_across_reconnects(self.token, take).await {
+            Ok(()) => {}
+            Err(error) if error.code() == Some(Code::FileNotFound) => return Ok(false),
+            Err(error) => return Err(store_failure(&error)),
+        }
+        self.files.0.insert(name, hash);
+        Ok(true)
     }
 
     async fn put(&mut self, key: &RepositoryKey, name: FileName, content: Vec<u8>) -> Result<(), Failure> {
@@ -333,6 +406,11 @@ impl<'a> Helper<'a> {
         let added = self.saves.send_across_reconnects(self.token, add).await;
         added.map_err(|error| store_failure(&error))?;
         self.stored_bytes += u64::from(size).next_multiple_of(BLOCK_BYTES);
+        if name.as_str().starts_with("index/")
+            && let Some(cache) = &mut self.cache
+        {
+            cache.put(&name, None, &content).await;
+        }
         if name.as_str().starts_with("data/") {
             self.uploads.packs.push(Pack {
                 name: name.clone(),
@@ -358,7 +436,6 @@ impl<'a> Helper<'a> {
             home_id: self.job.home.home_id,
             ticket: self.job.ticket,
             repository: self.job.repository.as_ref().map(|key| key.id.clone()),
-            stored_bytes: self.stored_bytes - self.reported_bytes,
             list: self.list.clone(),
             origin: self.origin,
             result,
@@ -379,4 +456,25 @@ pub(super) fn store_failure(error: &regent_client::Error) -> Failure {
             .problem()
             .map_or("no node can be reached", |problem| &problem.detail),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: each save of a home with 100,000 files froze its session in vain.
+    #[test]
+    fn freezes_that_keep_failing_become_rare() {
+        let mut freezes = Freezes::default();
+        let mut attempts = Vec::new();
+        for save in 0..200 {
+            if freezes.admit() {
+                attempts.push(save);
+                freezes.record(false);
+            }
+        }
+        assert_eq!(attempts, [0, 1, 5, 21, 85, 150]);
+        freezes.record(true);
+        assert!(freezes.admit());
+    }
 }

@@ -13,13 +13,15 @@
 
 use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{ObservedState, RuntimeError, RuntimeKind, StartId, run_blocking};
-use regent_saves::protocol::{Mark, Task};
+use regent_saves::protocol::{Fork, Mark, SaveSettings, Task};
 use regent_types::save::plan::{LocalCopy, Plan};
 use regent_types::save::{Duty, EXPORT_FAILED, ExportForm, HomeJob, HomeWork, JobRequest, JobResult};
 use regent_types::{FencingToken, HomeId, RepositoryId, Revision, SaveId};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
+use tokio::time::Instant;
 
-use super::helper::{Failure, Helper, Uploads, store_failure};
+use super::cache::Cache;
+use super::helper::{Failure, Freezes, Helper, Uploads, store_failure};
 use super::notes::Note;
 use super::{Lane, SaveService};
 use crate::assignment;
@@ -45,14 +47,22 @@ pub(super) enum JobOutcome {
     Failed,
 }
 
+/// Knowledge that one job of a home leaves to the next.
+#[derive(Default)]
+pub(super) struct Carryover {
+    uploads: Uploads,
+    freezes: Freezes,
+}
+
 impl SaveService {
-    /// Asks for the job of a home and runs it. `uploads` carries the stored packs from one attempt to the next.
+    /// Asks for the job of a home and runs it.
     pub(super) async fn run_job(
         &self,
         work: &HomeWork,
         priority: Priority,
-        uploads: &mut Uploads,
+        carryover: &mut Carryover,
     ) -> JobOutcome {
+        let began = Instant::now();
         let Some(token) = *self.leading.borrow() else {
             return JobOutcome::Nothing;
         };
@@ -73,22 +83,27 @@ impl SaveService {
         helper.token = Some(token);
         helper.start_id = work.start_id;
         helper.is_background = !job.urgent && priority == Priority::LowUnlessUrgent;
-        helper.resume(std::mem::take(uploads));
-        let performed = self.perform(&job, token, &mut helper).await;
+        helper.resume(std::mem::take(&mut carryover.uploads));
+        helper.freezes = carryover.freezes;
+        let mut performed = self.perform(&job, token, &mut helper).await;
+        carryover.freezes = helper.freezes;
+        if let Ok(Some(JobResult::Saved {
+            exact, recent, last, ..
+        })) = &mut performed
+        {
+            let is_restore_point = *exact || !work.needs_exact;
+            *recent = *last || (is_restore_point && began.elapsed() < work.max_unsaved());
+        }
         // Keep the packs of an incomplete job for its retry. Forget those of a complete save: if the cluster rejects the save, a
         // store may have lost one of them.
         let is_complete = matches!(performed, Ok(Some(_)));
         if !is_complete {
-            *uploads = std::mem::take(&mut helper.uploads);
+            carryover.uploads = std::mem::take(&mut helper.uploads);
         }
 
         let (outcome, result) = match performed {
             Ok(None) => return JobOutcome::Nothing,
             Err(_) if self.has_lost_lead(token) => return JobOutcome::Nothing,
-            // A due save has skipped a file. The job stays due, so it needs the backoff of a failure.
-            Ok(Some(result @ JobResult::Saved { skipped: Some(_), .. })) if !request.periodic => {
-                (JobOutcome::Failed, result)
-            }
             Ok(Some(result @ JobResult::Saved { exact: false, .. })) => (JobOutcome::Inexact, result),
             Ok(Some(result)) => (JobOutcome::Done, result),
             Err(Failure { error, damaged }) => {
@@ -149,8 +164,13 @@ impl SaveService {
 
         let result = match job.duty.plan(execution.local_copy().await?.as_ref()) {
             Plan::Report(result) => result,
-            Plan::Save { base, last, verify } => {
-                let result = execution.save(base, last).await?;
+            Plan::Save {
+                base,
+                compact,
+                last,
+                verify,
+            } => {
+                let result = execution.save(base, compact, last).await?;
                 if verify {
                     execution.read_back().await?;
                 }
@@ -269,7 +289,12 @@ impl Execution<'_, '_> {
         noted
     }
 
-    async fn save(&mut self, base: Option<&SaveId>, is_last: bool) -> Result<JobResult, Failure> {
+    async fn save(
+        &mut self,
+        base: Option<&SaveId>,
+        compacts: bool,
+        is_last: bool,
+    ) -> Result<JobResult, Failure> {
         let repository = self.repository()?;
         if let Some(base) = base {
             self.helper.require_save(base).await?;
@@ -279,11 +304,22 @@ impl Execution<'_, '_> {
             Some(mark) if mark.id() == *save => mark,
             _ => Mark::from(save),
         });
-        let task = Task::Save {
+        let is_fork = self.job.repository.as_ref().is_some_and(|key| key.base.is_some());
+        let task = Task::Save(SaveSettings {
             max_copy_bytes: MAX_COPY_BYTES,
             is_last,
-        };
-        let saved = self.helper.run(task, base).await?;
+            fork: is_fork.then_some(if compacts { Fork::Compact } else { Fork::Share }),
+            room: self.job.room,
+        });
+        // A compaction also reads the contents of files, which would displace the folder lists.
+        if !compacts {
+            self.helper.cache = Some(Cache::new(self.saves.notes.cache_folder(self.home())));
+        }
+        let saved = self.helper.run(task, base).await;
+        if let Some(cache) = self.helper.cache.take() {
+            cache.shrink().await;
+        }
+        let saved = saved?;
         if is_last && !saved.is_exact {
             return Err(Failure::new(
                 "a program outside the session keeps changing the files",
@@ -304,10 +340,14 @@ impl Execution<'_, '_> {
         Ok(JobResult::Saved {
             save: saved.mark.id(),
             bytes: saved.bytes,
+            used: saved.used_bytes,
             exact: saved.is_exact,
+            // `run_job` decides that.
+            recent: false,
             last: is_last,
             changing: saved.changing,
             skipped: saved.skipped,
+            read_errors: saved.has_read_errors,
         })
     }
 
@@ -367,7 +407,9 @@ impl Execution<'_, '_> {
         let equals_save = compared.is_exact;
         match compared.skipped {
             // The copy is unchanged except for a skipped file. No save has that file, and another rescue would skip it too.
-            Some(error) if equals_save => Err(Failure::new(error)),
+            Some(skipped) if equals_save => Err(Failure::new(format!(
+                "it keeps its former folder of the home until these are readable or deleted: {skipped}"
+            ))),
             _ => Ok(equals_save),
         }
     }

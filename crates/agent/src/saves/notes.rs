@@ -1,9 +1,14 @@
 //! Remembers what each copy of a home contains, in the file `DATA/saves/HOME.json`. A home without a note is complete.
+//!
+//! While a save is unfinished, the time of the file `HOME.unsaved` tells since when changes may be unsaved. So an agent that keeps
+//! restarting still notices that a home is behind.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use regent_linux::files;
@@ -11,6 +16,8 @@ use regent_runtime::{RuntimeError, run_blocking};
 use regent_saves::protocol::Mark;
 use regent_types::{HomeId, RepositoryId, Revision};
 use serde::{Deserialize, Serialize};
+
+const UNSAVED: &str = "unsaved";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Note {
@@ -52,10 +59,7 @@ impl Notes {
         self.unwritten.lock().insert(home, note.base.clone());
         let folder = self.folder.clone();
         let write = move |path: &Path| {
-            if !folder.exists() {
-                std::fs::create_dir(&folder)?;
-                folder.parent().map_or(Ok(()), files::sync_folder)?;
-            }
+            create_folder(&folder)?;
             files::write_json(path, &note)
         };
         self.with_file(home, write).await?;
@@ -65,7 +69,40 @@ impl Notes {
 
     pub(super) async fn remove(&self, home: HomeId) -> Result<(), RuntimeError> {
         self.unwritten.lock().remove(&home);
-        self.with_file(home, files::remove_synced).await.map(drop)
+        let cache = self.cache_folder(home);
+        let remove = move |path: &Path| {
+            drop(fs::remove_dir_all(cache));
+            drop(fs::remove_file(path.with_extension(UNSAVED)));
+            files::remove_synced(path)
+        };
+        self.with_file(home, remove).await.map(drop)
+    }
+
+    pub(super) fn cache_folder(&self, home: HomeId) -> PathBuf {
+        self.folder.join(format!("{home}.cache"))
+    }
+
+    /// Returns the age of the changes that an earlier process has left unsaved.
+    pub(super) async fn unsaved_age(&self, home: HomeId) -> Duration {
+        let modified = self.with_file(home, |path| {
+            fs::metadata(path.with_extension(UNSAVED))?.modified()
+        });
+        let age = modified.await.ok().and_then(|since| since.elapsed().ok());
+        age.unwrap_or_default()
+    }
+
+    /// Records the age of the changes that may be unsaved. A failure only delays a warning after a restart.
+    pub(super) async fn set_unsaved_age(&self, home: HomeId, age: Option<Duration>) {
+        let folder = self.folder.clone();
+        let set = move |path: &Path| {
+            let path = path.with_extension(UNSAVED);
+            let Some(age) = age else {
+                return fs::remove_file(path);
+            };
+            create_folder(&folder)?;
+            fs::File::create(path)?.set_modified(SystemTime::now() - age)
+        };
+        drop(self.with_file(home, set).await);
     }
 
     async fn with_file<T: Send + 'static>(
@@ -84,4 +121,12 @@ impl Notes {
         .await;
         called.map_err(|source| RuntimeError::Io { what, source })
     }
+}
+
+fn create_folder(folder: &Path) -> io::Result<()> {
+    if folder.exists() {
+        return Ok(());
+    }
+    fs::create_dir_all(folder)?;
+    folder.parent().map_or(Ok(()), files::sync_folder)
 }

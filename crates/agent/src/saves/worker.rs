@@ -1,6 +1,7 @@
 //! Decides when the jobs of one home run, and reports when its saves do not keep up.
 //!
-//! An unchanged home writes nothing to the log, so only its agent can tell an idle home from one whose saves are late.
+//! An unchanged home writes nothing to the log, so only its agent can tell an idle home from one that is *behind*: it has changes
+//! that are three intervals old, and that a loss would not restore.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +12,7 @@ use regent_types::save::{HomeWork, JobReport, JobResult};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::helper::Uploads;
-use super::jobs::{JobOutcome, Priority};
+use super::jobs::{Carryover, JobOutcome, Priority};
 use super::{Lane, RETRY_INTERVAL, SaveService};
 
 /// Time after which a home that is new in the list is saved, unless its interval is shorter.
@@ -21,16 +21,16 @@ const FIRST_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_BACKOFF: Duration = Duration::from_mins(2);
 /// Intervals after which the home of an idle session is scanned anyway. Programs outside of the session can change it, too.
 const MAX_SKIPPED: u32 = 12;
-/// Intervals of changes that the loss of a machine may cost without a warning.
-const MAX_UNSAVED_INTERVALS: u32 = 3;
 
 /// Runs until it is dropped.
 pub(super) async fn run(saves: Arc<SaveService>, list: watch::Receiver<HomeWork>) {
-    // All changes from before this time are saved.
-    let (sender, saved_until) = watch::channel(Instant::now());
+    // A loss would restore all changes from before this time.
+    let home = list.borrow().home_id;
+    let age = saves.notes.unsaved_age(home).await;
+    let (sender, saved_until) = watch::channel(Instant::now().checked_sub(age).unwrap_or_else(Instant::now));
     tokio::join!(
         run_jobs(&saves, list.clone(), &sender),
-        report_lateness(&saves, list, saved_until)
+        report_behind(&saves, list, saved_until)
     );
 }
 
@@ -40,7 +40,7 @@ async fn run_jobs(
     saved_until: &watch::Sender<Instant>,
 ) {
     let mut schedule = Schedule::new();
-    let mut uploads = Uploads::default();
+    let mut carryover = Carryover::default();
     // Activity of the session before its last exact save, and the intervals since.
     let mut saved_activity = None;
     let mut skipped = 0;
@@ -68,7 +68,7 @@ async fn run_jobs(
             None => None,
         };
         let is_idle = activity.is_some() && activity == saved_activity;
-        if work.due.is_none() && is_idle && skipped < MAX_SKIPPED {
+        if work.due.is_none() && is_idle && !work.behind && skipped < MAX_SKIPPED {
             skipped += 1;
             schedule.checked_at = began;
             saved_until.send_replace(began);
@@ -80,7 +80,12 @@ async fn run_jobs(
         } else {
             Priority::LowUnlessUrgent
         };
-        let outcome = saves.run_job(&work, priority, &mut uploads).await;
+        let age = saved_until.borrow().elapsed();
+        saves
+            .notes
+            .set_unsaved_age(work.home_id, work.start_id.map(|_| age))
+            .await;
+        let outcome = saves.run_job(&work, priority, &mut carryover).await;
 
         saved_activity = if outcome == JobOutcome::Done {
             activity
@@ -90,27 +95,29 @@ async fn run_jobs(
         skipped = 0;
         if work.start_id.is_none() {
             saved_until.send_replace(Instant::now());
-        } else if matches!(outcome, JobOutcome::Done | JobOutcome::Inexact) {
+        } else if outcome == JobOutcome::Done || (outcome == JobOutcome::Inexact && !work.needs_exact) {
             saved_until.send_replace(began);
+            saves.notes.set_unsaved_age(work.home_id, None).await;
         }
         schedule.record(work, outcome);
     }
 }
 
-/// Tells the cluster when changes stay unsaved for too long. Reports again only after `saved_until` has advanced.
-async fn report_lateness(
+/// Tells the cluster when changes stay unsaved for too long. The report of a later save ends that.
+async fn report_behind(
     saves: &SaveService,
     mut list: watch::Receiver<HomeWork>,
     mut saved_until: watch::Receiver<Instant>,
 ) {
     loop {
         let work = list.borrow_and_update().clone();
-        let allowed = Duration::from_millis(work.interval_ms).saturating_mul(MAX_UNSAVED_INTERVALS);
+        let allowed = work.max_unsaved();
         let remaining = allowed.saturating_sub(saved_until.borrow_and_update().elapsed());
         tokio::select! {
-            () = sleep(remaining) => {}
+            () = sleep(remaining), if !work.behind => {}
             Ok(()) = saved_until.changed() => continue,
             Ok(()) = list.changed() => continue,
+            else => return,
         }
         if saves.leading.borrow().is_none() {
             sleep(RETRY_INTERVAL).await;
@@ -120,17 +127,17 @@ async fn report_lateness(
             home_id: work.home_id,
             ticket: Revision(0),
             repository: None,
-            stored_bytes: 0,
             list: None,
             origin: Revision(0),
-            result: JobResult::Late,
+            result: JobResult::Behind,
         };
         match saves
             .client
             .report_home_job(&saves.agent, saves.key(), &report)
             .await
         {
-            Ok(()) => drop(saved_until.changed().await),
+            // The list shows the report soon.
+            Ok(()) => sleep(RETRY_INTERVAL).await,
             // The cluster also rejects the report for a home that this agent is only restoring.
             Err(_) => sleep(FIRST_INTERVAL).await,
         }
