@@ -72,7 +72,7 @@ export function Homes() {
         records={shown}
         columns={columns}
         keyOf={(home) => String(home.id)}
-        note={(home) => home.saveError && `The last save failed: ${home.saveError}`}
+        note={(home) => (home.saveError ? `The last save failed: ${home.saveError}` : home.notices?.at(-1))}
         empty={!all ? 'Loading' : all.length ? 'No home matches.' : EMPTY}
       />
       {opened && <Snapshots home={opened} onClose={() => setOpenId(null)} />}

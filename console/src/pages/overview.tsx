@@ -39,7 +39,9 @@ export function Overview() {
 
 function summary(status: Cluster): string {
   const leader = status.leader ? `node ${status.leader} leads` : 'no leader';
-  return `${plural(status.members.length, 'node')}, ${leader}, term ${status.term}; ${plural(status.failureTolerance ?? 0, 'machine')} can fail`;
+  const exceptions = status.failureTolerance && status.exceptedHomes;
+  const except = exceptions ? `, except for ${plural(exceptions, 'home')}` : '';
+  return `${plural(status.members.length, 'node')}, ${leader}, term ${status.term}; ${plural(status.failureTolerance ?? 0, 'machine')} can fail${except}`;
 }
 
 /** Problems that the cluster reports, and records that wait for an operator. */

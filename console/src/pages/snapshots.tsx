@@ -39,6 +39,7 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
     if (await ask('Delete this snapshot?', text, 'Delete snapshot'))
       await send('DELETE', homePath(home, '/snapshots', { snapshot }));
   };
+  const dismiss = () => send('DELETE', homePath(home, '/notices')).catch((failure: Error) => setError(failure.message));
   const fetchArchive = async (snapshot: string) => {
     let received = 0;
     const counter = new TransformStream<Uint8Array, Uint8Array>({
@@ -106,6 +107,17 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
         <p class="error" role="alert">
           {error || home.saveError}
         </p>
+      )}
+      {home.skipped && <p class="error">Not saved: {home.skipped}</p>}
+      {!!home.notices?.length && (
+        <div class="attention warning">
+          {home.notices.map((notice) => (
+            <p key={notice}>{notice}</p>
+          ))}
+          <button type="button" onClick={dismiss}>
+            Dismiss
+          </button>
+        </div>
       )}
       <Form
         action="Take snapshot"

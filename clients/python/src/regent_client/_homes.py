@@ -61,9 +61,9 @@ class AsyncHomes:
         if home["saveLost"]:
             raise errors.SaveFailed("the current files or their machine were lost before the save")
         if any(one["name"] == snapshot and one["partial"] for one in home["snapshots"]):
-            raise errors.SaveFailed(f"the snapshot was made, but it lacks files: {home['saveError']}")
-        if home["saveError"]:
-            warnings.warn(home["saveError"], stacklevel=2)
+            raise errors.SaveFailed(f"the snapshot was made, but it lacks files: {home['skipped']}")
+        if warning := home["saveError"] or home["skipped"]:
+            warnings.warn(warning, stacklevel=2)
         if snapshot and all(one["name"] != snapshot for one in home["snapshots"]):
             raise errors.SaveFailed("the save has failed; try again")
         if asked["saving"] and asked["savedAt"] == home["savedAt"]:

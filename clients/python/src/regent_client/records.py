@@ -117,6 +117,8 @@ class HomeRecord(TypedDict):
     saving: bool
     saveLost: bool
     saveError: str | None
+    skipped: str | None
+    notices: list[str]
     transfer: str | None
 
 

@@ -247,6 +247,12 @@ fn tolerance(cluster: &Cluster) -> String {
         1 => "failure tolerance: 1 machine".to_owned(),
         machines => format!("failure tolerance: {machines} machines"),
     };
+    let line = match cluster.excepted_homes {
+        _ if cluster.failure_tolerance == 0 => line,
+        0 => line,
+        1 => format!("{line}, except for 1 home"),
+        homes => format!("{line}, except for {homes} homes"),
+    };
     match cluster.unsaved_homes {
         0 => line,
         homes => format!("{line}; homes that are not saved: {homes} (see `regent home list`)"),

@@ -36,6 +36,8 @@ pub(crate) enum Command {
     /// Show where a home is, which session uses it, how long it is kept, and its snapshots.
     #[command(alias = "get")]
     Describe(HomeArgs),
+    /// Remove the notices about lost and rescued work, which `home describe` shows.
+    Dismiss(HomeArgs),
     /// Move a persistent or saved home to the trash for 7 days. Other homes and single saves are deleted for good.
     Delete {
         #[command(flatten)]
@@ -153,6 +155,9 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             }
             home
         }
+        Command::Dismiss(HomeArgs { name, user }) => {
+            return Ok(client.dismiss_notices(&name, user.as_ref()).await?);
+        }
         Command::Delete {
             target: SaveArgs { save, user },
             now,
@@ -184,7 +189,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             anyhow::ensure!(
                 !made.partial,
                 "the snapshot was made, but it lacks files: {}",
-                or_dash(home.saves.save_error.as_ref())
+                or_dash(home.saves.skipped.as_ref())
             );
             if !made.exact {
                 output::note("files changed during the save, so a database in this snapshot may be broken");
@@ -280,6 +285,11 @@ async fn save_first(client: &Client, source: &SaveArgs) -> anyhow::Result<()> {
             );
             if let Some(error) = &home.saves.save_error {
                 output::note(error);
+            }
+            if let Some(skipped) = &home.saves.skipped {
+                output::note(&format!(
+                    "the save lacks the current versions of some files: {skipped}"
+                ));
             }
             let is_behind = was_behind && home.saves.saved_at == before;
             (
@@ -381,6 +391,12 @@ fn describe(home: &Home) -> anyhow::Result<()> {
         ),
     ] {
         output::line(format!("{label:<14}{value}"))?;
+    }
+    if let Some(skipped) = &home.saves.skipped {
+        output::line(format!("{:<14}{skipped}", "Not saved"))?;
+    }
+    for notice in &home.saves.notices {
+        output::line(format!("{:<14}{notice}", "Notice"))?;
     }
     for snapshot in &home.saves.snapshots {
         let size = Memory::rounded(snapshot.bytes);
