@@ -108,6 +108,7 @@ give-up-store two
 recover-admin t10
 agent dev3
 connect dev3
+agent-disk dev3 free=1Gi size=2Gi
 shutting-down dev3
 admit 1
 name-first 1 one agent-token=a1

@@ -2,13 +2,15 @@
 //!
 //! Checks that no program starts in a partial copy, that no write ever disappears from all copies and saves, that a drain loses
 //! nothing, and that the home ends up on one agent once the faults stop. `stores` adds nodes with failing disks, and checks the
-//! failure tolerance.
+//! failure tolerance. `promise` is a second model, with several homes on finite disks.
 
 mod access;
 mod history;
 mod mirrors;
 mod moves;
+mod promise;
 mod recovery;
+mod room;
 #[cfg(feature = "testing")]
 mod seeded_faults;
 mod stores;
@@ -17,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use regent_state::limits::RECENT_SAVES;
 use regent_state::operation::{JobResult, ReportJob};
-use regent_state::record::{Action, Payload};
+use regent_state::record::{Action, Payload, RepositorySize};
 use regent_state::{Caller, Operation};
 use regent_types::save::plan::{LocalCopy, Plan};
 use regent_types::save::{self as api, HomeJob};
@@ -26,6 +28,7 @@ use regent_types::{AgentId, HomeId, NodeId, Revision, SaveId, StartId};
 use crate::harness::world::World;
 
 const AGENTS: [&str; 3] = ["a", "b", "c"];
+const REPOSITORY_BYTES: u64 = 1 << 30;
 const KINDS: [&str; 5] = [
     "restore persistent",
     "replace",
@@ -374,7 +377,10 @@ impl Model {
                 home,
                 ticket,
                 repository,
-                stored_bytes: 0,
+                size: Some(RepositorySize {
+                    bytes: REPOSITORY_BYTES,
+                    shared: 0,
+                }),
                 upload: None,
                 origin: self.machines[n].origin(home),
                 result,
@@ -438,8 +444,16 @@ impl Model {
                 JobResult::Saved {
                     save,
                     bytes: 1,
+                    // Each fourth save leaves its repository unused, so that the next one is a fork.
+                    used: if self.saves.len().is_multiple_of(4) {
+                        1
+                    } else {
+                        REPOSITORY_BYTES
+                    },
                     exact: last || self.below(4) > 0,
                     last,
+                    recent: true,
+                    read_errors: false,
                     changing: String::new(),
                     skipped: None,
                 }
@@ -486,12 +500,16 @@ impl Model {
     }
 
     fn below(&mut self, limit: usize) -> usize {
-        self.random = self
-            .random
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
-        (self.random >> 33) % limit
+        below(&mut self.random, limit)
     }
+}
+
+/// Returns the next random number below a limit.
+fn below(random: &mut usize, limit: usize) -> usize {
+    *random = random
+        .wrapping_mul(6_364_136_223_846_793_005)
+        .wrapping_add(1_442_695_040_888_963_407);
+    (*random >> 33) % limit
 }
 
 fn id(n: usize) -> AgentId {

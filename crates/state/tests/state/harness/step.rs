@@ -17,8 +17,8 @@ use regent_state::operation::{
     ReportedSession, ReportedStart, ReportedState, SaveRequest, SessionOperation, UpdateSession,
 };
 use regent_state::record::{
-    Audience, Capabilities, Capacity, Isolation, Labels, Manifest, Needs, OwnProgram, Payload, Quota,
-    RecoveryKey, Role, Scheduling, Store, Subject, TemplateKind, WaiterLocation,
+    Audience, Capabilities, Capacity, Disk, Isolation, Labels, Manifest, Needs, OwnProgram, Payload, Quota,
+    RecoveryKey, RepositorySize, Role, Scheduling, Store, Subject, TemplateKind, WaiterLocation,
 };
 use regent_state::{Caller, Idempotency, Leadership, Operation, Permission, policy};
 use regent_types::save::Duty;
@@ -401,7 +401,24 @@ fn work(world: &mut World, step: &Step<'_>) -> String {
             format!("{:064x}", job.ticket.0).parse().unwrap(),
             step.number("bytes").unwrap_or(1),
         );
+        // `stored=` adds to the repository. A fork begins with the used part of its base.
+        let repository = job
+            .repository
+            .as_ref()
+            .and_then(|key| world.state.repository(&key.id));
+        let size = repository.map(|repository| {
+            let base = repository
+                .open_base()
+                .and_then(|base| world.state.repository(&base.repository));
+            let mut size = base.map_or(repository.size, |base| RepositorySize {
+                bytes: base.used_bytes,
+                shared: base.used_bytes,
+            });
+            size.bytes += step.number("stored").unwrap_or(0);
+            size
+        });
         let result = match (step.raw("error"), job.duty) {
+            _ if step.flag("behind") => JobResult::Behind,
             (Some(error), _) => JobResult::Failed {
                 error: error.to_owned(),
                 damaged: false,
@@ -409,7 +426,10 @@ fn work(world: &mut World, step: &Step<'_>) -> String {
             (_, Duty::Save { last, .. }) => JobResult::Saved {
                 save,
                 bytes,
+                used: step.number("used").unwrap_or(u64::MAX),
                 exact: step.raw("changing").is_none(),
+                recent: step.raw("changing").is_none() || !work.needs_exact,
+                read_errors: step.flag("read-errors"),
                 last,
                 changing: step.text("changing", ""),
                 skipped: step.raw("skipped").map(str::to_owned),
@@ -425,12 +445,12 @@ fn work(world: &mut World, step: &Step<'_>) -> String {
             origin: regent_types::Revision(0),
             upload: job.repository.as_ref().map(|key| upload(&world.state, &key.id)),
             repository: job.repository.map(|key| key.id),
-            stored_bytes: step.number("stored").unwrap_or(0),
+            size,
             result,
         }));
     }
     for repository in world.state.repositories().values() {
-        if world.state.exceeds_store_quota(repository) {
+        if world.state.is_at_store_quota(repository.payer) {
             text += "over quota: ";
         }
         let end = repository
@@ -556,6 +576,14 @@ fn rights(world: &World, caller: &str, name: &str) -> String {
         .filter(|(_, right)| policy::may(state, &caller, *right));
     let granted: Vec<_> = granted.map(|(name, _)| name).collect();
     format!("{} in {name}: [{}]\n", caller.principal, granted.join(", "))
+}
+
+/// Returns a disk with `free=` of `size=` bytes.
+fn disk(step: &Step<'_>) -> Option<Disk> {
+    Some(Disk {
+        free: step.number("free")?,
+        size: step.number("size")?,
+    })
 }
 
 fn template_kind(name: &str) -> TemplateKind {
@@ -877,6 +905,12 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 true,
             )
         }
+        "agent-disk" => {
+            let agent = agent(step.arg(0));
+            let epoch = state.agent(&agent).unwrap().leading().unwrap().epoch;
+            let disk = disk(step).unwrap();
+            (Operation::AgentDisk { agent, epoch, disk }, true)
+        }
         "store" => {
             let store = Some(Store {
                 id: step
@@ -886,6 +920,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 location: "/store".to_owned(),
                 machine: (!step.flag("bucket")).then(|| step.text("machine", "")),
                 is_full: step.flag("full"),
+                disk: disk(step),
                 is_checked: !step.flag("unchecked"),
                 problem: step.raw("problem").map(str::to_owned),
                 manifest_error: None,
@@ -919,7 +954,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     home,
                     ticket: state.revision(),
                     repository: None,
-                    stored_bytes: 0,
+                    size: None,
                     origin: regent_types::Revision(0),
                     upload: None,
                     result,
@@ -933,7 +968,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 store: format!("store-{}", step.arg(0)).parse().unwrap(),
                 repository: step.arg(1).parse().unwrap(),
                 ticket: state.revision(),
-                result: regent_state::operation::MirrorResult::Deleted,
+                result: regent_state::operation::MirrorResult::Deleted(Vec::new()),
             };
             (Operation::ReportMirror(report), true)
         }
@@ -951,10 +986,11 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 false,
             )
         }
-        "save-home" | "revert-home" | "copy-home" | "read-home" | "delete-snapshot" => {
+        "save-home" | "revert-home" | "copy-home" | "read-home" | "delete-snapshot" | "dismiss-notices" => {
             let request = match step.word {
                 "save-home" => SaveRequest::Save(step.raw("snapshot").map(|name| name.parse().unwrap())),
                 "delete-snapshot" => SaveRequest::DeleteSnapshot(step.arg(1).parse().unwrap()),
+                "dismiss-notices" => SaveRequest::DismissNotices,
                 "revert-home" => SaveRequest::Revert(step.arg(1).parse().unwrap()),
                 "copy-home" => SaveRequest::Copy(None, step.arg(1).parse().unwrap()),
                 _ => SaveRequest::Read("exported".to_owned()),

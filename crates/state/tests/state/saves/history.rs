@@ -19,20 +19,93 @@ fn loss_restores_an_inexact_save_and_says_so() {
 }
 
 #[test]
-fn save_that_lacks_a_file_allows_no_move_or_revert() {
-    for request in [
-        "revert-home demo first",
-        "drain a; timers; work a; work b; timers",
-    ] {
-        let mut world = start();
-        run(
-            &mut world,
-            &format!("{request}; obey a; work a skipped=device; work b"),
-        );
-        assert!(world.step("obey a").contains("uses home"), "{request}");
-        assert!(saves(&world).restore_point().unwrap().is_partial);
-        assert!(world.state.lack_of_protection(saves(&world)).is_some());
+fn save_that_lacks_a_file_cancels_a_revert() {
+    let mut world = start();
+    run(
+        &mut world,
+        "revert-home demo first; obey a; work a skipped=device",
+    );
+    assert!(world.step("obey a").contains("uses home"));
+    assert!(saves(&world).restore_point().unwrap().is_partial);
+    assert!(
+        world
+            .step("revert-home demo first")
+            .contains("would destroy files")
+    );
+}
+
+/// Regression: one sparse file kept a drain from ever finishing.
+#[test]
+fn drain_moves_a_home_with_a_skipped_file_and_keeps_its_folder() {
+    let mut world = start();
+    run(
+        &mut world,
+        "drain a; timers; work a skipped=data.mdb; work b; timers; obey a",
+    );
+    run(
+        &mut world,
+        "work a skipped=data.mdb; work b; timers; obey b; work a error=data.mdb",
+    );
+    assert_eq!(saves(&world).writer.as_str(), "b");
+    assert_eq!(world.state.homes_to_drain(&"a".parse().unwrap()).count(), 0);
+    assert!(saves(&world).history.notices[0].contains("only on agent a: data.mdb"));
+    assert!(world.step("delete-agent a").contains("keeps the former folder"));
+    run(&mut world, "work a; delete-agent a");
+}
+
+/// Regression: the next hibernation erased the only word about lost work.
+#[test]
+fn notices_stay_until_they_are_dismissed() {
+    let mut world = start();
+    run(
+        &mut world,
+        "disconnect a; lost a; work b; obey b; hibernate s command=c2; obey b",
+    );
+    run(
+        &mut world,
+        "connect a; obey a; work a changed; work a; wake s command=c3; obey b",
+    );
+    let notices = &saves(&world).history.notices;
+    assert!(notices[0].contains("from the save of") && notices[1].contains("snapshot rescued-"));
+    run(&mut world, "dismiss-notices demo");
+    assert!(saves(&world).history.notices.is_empty());
+}
+
+/// Regression: a session that was leaving a machine stayed `pending` when that died, while its neighbours returned.
+#[test]
+fn machine_that_dies_during_a_move_gives_up_the_home() {
+    let mut world = start_with("restore");
+    run(
+        &mut world,
+        "agent b machine=b region=eu; template demo sizes=far,region:eu; update s size=far; obey a; place; timers",
+    );
+    assert!(saves(&world).target().is_some());
+    run(
+        &mut world,
+        "disconnect a; advance 1h; host-timeout a; timers; work b; timers",
+    );
+    assert!(world.step("obey b").contains("uses home"));
+}
+
+#[test]
+fn drain_moves_the_home_of_a_deleted_template() {
+    let mut world = World::default();
+    run(
+        &mut world,
+        "init; admit 1; store 1; template gone; agent a machine=a; connect a",
+    );
+    run(
+        &mut world,
+        "create s command=c1 template=gone; obey a; report a s failed exit=3; obey a",
+    );
+    run(
+        &mut world,
+        "delete-template gone; agent b machine=b; connect b; drain a",
+    );
+    for _ in 0..3 {
+        run(&mut world, "timers; work a; work b");
     }
+    assert_eq!(saves(&world).writer.as_str(), "b");
 }
 
 #[test]
@@ -50,7 +123,7 @@ fn home_without_a_complete_store_gets_its_newest_whole_save() {
     assert_ne!(saves(&world).history.latest, whole);
     run(&mut world, "remove-member 1; timers; work b; obey b");
     assert_eq!(saves(&world).history.latest, whole);
-    assert!(reason(&world).contains("later ones are lost"));
+    assert!(reason(&world).contains("no store has all files of a later one"));
 }
 
 /// Regression: looking through the daily snapshots deleted them.
@@ -115,7 +188,9 @@ fn trash_drops_only_a_folder_that_two_machines_have_saved() {
 fn session_returns_by_itself_only_if_its_home_was_protected() {
     for (kind, last_job, returns) in [
         ("restore", "", true),
-        ("restore", "error=full", false),
+        ("restore", "error=full", true),
+        ("restore", "skipped=data.mdb", true),
+        ("restore", "behind", false),
         ("", "", false),
     ] {
         let mut world = start_with(kind);

@@ -74,7 +74,7 @@ pub(super) fn repair(world: &mut World) -> String {
                     None => continue,
                     Some(MirrorJob::Fill { head, .. }) => MirrorResult::Filled(head),
                     Some(MirrorJob::Check(_)) => MirrorResult::Checked,
-                    Some(MirrorJob::Delete) => MirrorResult::Deleted,
+                    Some(MirrorJob::Delete) => MirrorResult::Deleted(Vec::new()),
                 };
                 world.caller = Caller::Node(NodeId(1));
                 world.apply(Operation::ReportMirror(ReportMirror {
@@ -94,6 +94,6 @@ pub(super) fn repair(world: &mut World) -> String {
     stores.map(ToString::to_string).collect::<Vec<_>>().join(" ")
 }
 
-fn tolerance(world: &World) -> Option<usize> {
+pub(super) fn tolerance(world: &World) -> Option<usize> {
     world.state.store_map(world.cluster_now()).failure_tolerance()
 }

@@ -6,7 +6,6 @@ use regent_state::Operation;
 use regent_state::limits::MAX_RESCUED_SNAPSHOTS;
 use regent_state::operation::{JobResult, ReportJob};
 use regent_state::record::Saves;
-use regent_types::save::MAX_UNREPORTED_BYTES;
 
 use crate::harness::world::World;
 
@@ -211,7 +210,7 @@ fn copy_beyond_the_limit_of_rescues_stays_and_is_reported() {
 }
 
 #[test]
-fn only_a_rescue_and_a_new_owner_get_another_password() {
+fn only_a_new_owner_gets_another_password() {
     let count = |world: &World| {
         let repositories = world.state.repositories();
         let passwords: BTreeSet<_> = repositories
@@ -221,15 +220,27 @@ fn only_a_rescue_and_a_new_owner_get_another_password() {
         (repositories.len(), passwords.len())
     };
     let mut world = start();
-    run(&mut world, "work a periodic stored=1Gi; work a periodic");
+    run(&mut world, "work a periodic stored=1Gi used=1Mi; work a periodic");
     assert_eq!(count(&world), (2, 1));
     lose_and_rescue(&mut world);
-    assert_eq!(count(&world), (3, 2));
+    assert_eq!(count(&world), (3, 1));
+
+    // The log does not know that this agent has ever had the home.
+    let id = saves(&world).id;
+    run(&mut world, &format!("has-home c {id} s admin demo"));
+    let repositories = world.state.repositories().clone();
+    let agent = "c".parse().unwrap();
+    assert!(
+        repositories
+            .keys()
+            .all(|id| world.state.readable_repository(&agent, id).is_none())
+    );
+
     run(
         &mut world,
         "stop s command=c2; obey b; user bob; assign-home demo to=bob; work b",
     );
-    assert_eq!(count(&world), (4, 3));
+    assert_eq!(count(&world), (4, 2));
 }
 
 /// A revert after the assignment brought back files that the operator had not checked.
@@ -242,34 +253,6 @@ fn no_snapshot_crosses_the_lock_of_a_template() {
     );
     let output = world.step("assign-home demo to=admin");
     assert!(output.contains("rejected WrongState: the snapshots"), "{output}");
-}
-
-/// The large repository refused the only save that could have freed it.
-#[test]
-fn home_at_the_quota_replaces_its_repository_unless_a_snapshot_keeps_it() {
-    let mut world = start();
-    let prepare = format!("prepare-save a {}", saves(&world).id);
-    run(
-        &mut world,
-        &format!("work a periodic stored=3Gi bytes=3Gi; quota admin disk=64Mi; {prepare}"),
-    );
-    let large = saves(&world).history.repository.clone().unwrap();
-    assert!(is_over_quota(&world));
-
-    run(&mut world, &format!("delete-snapshot demo first; {prepare}"));
-    assert!(!is_over_quota(&world));
-    assert!(
-        world.state.repository(&large).unwrap().delete_at.is_none(),
-        "it has the last save"
-    );
-
-    run(&mut world, &format!("work a periodic stored=1Mi; {prepare}"));
-    assert!(!is_over_quota(&world));
-    assert_eq!(
-        world.state.repository(&large).unwrap().delete_at.unwrap().0,
-        world.cluster_now()
-    );
-    assert_eq!(saves(&world).history.automatic.len(), 1);
 }
 
 #[test]
@@ -299,7 +282,6 @@ fn large_home_does_not_raise_the_quota_of_the_store() {
     assert!(is_over_quota(&world));
 }
 
-/// A copy keeps the repository, with the files of a save that the deletion has aborted.
 #[test]
 fn repository_of_a_deleted_home_counts_for_the_owner_of_its_copy() {
     let mut world = start();
@@ -316,7 +298,6 @@ fn repository_of_a_deleted_home_counts_for_the_owner_of_its_copy() {
     assert_eq!(payer(&world), owner);
     run(&mut world, "delete-home demo; obey a");
     assert_ne!(payer(&world), owner);
-    assert_eq!(world.state.repository(&id).unwrap().bytes, MAX_UNREPORTED_BYTES);
     run(&mut world, "assign-home copy user=bob to=admin");
     assert_eq!(payer(&world), owner);
 }
@@ -325,7 +306,7 @@ fn is_over_quota(world: &World) -> bool {
     let current = world
         .state
         .repository(saves(world).history.repository.as_ref().unwrap());
-    world.state.exceeds_store_quota(current.unwrap())
+    world.state.is_at_store_quota(current.unwrap().payer)
 }
 
 /// Runs the session `s` on the first of three agents. Its home `demo` has the snapshot `first`.
@@ -359,7 +340,7 @@ fn save_now(world: &World, last: bool) -> Operation {
         home: saves.id,
         ticket: world.state.revision(),
         repository: saves.history.repository.clone(),
-        stored_bytes: 0,
+        size: None,
         origin: regent_types::Revision(0),
         upload: saves
             .history
@@ -369,8 +350,11 @@ fn save_now(world: &World, last: bool) -> Operation {
         result: JobResult::Saved {
             save,
             bytes: 1,
+            used: 1,
             exact: true,
             last,
+            recent: true,
+            read_errors: false,
             changing: String::new(),
             skipped: None,
         },

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use regent_state::record::{HomeState, SnapshotKind};
+use regent_state::operation::{MirrorResult, ReportMirror};
+use regent_state::record::{Head, HomeState, SnapshotKind};
 use regent_state::{Caller, Manifest, ManifestJob, Operation, State};
 use regent_types::{HomeId, NodeId};
 
@@ -295,6 +296,49 @@ fn backup_from_before_the_first_store_gets_the_last_save() {
     run(&mut world, "store-read store-1");
     assert_eq!(saves(&world).history.latest, Some(last));
     assert!(!world.state.awaits_stores());
+}
+
+/// Regression: an off-site copy that was made during saves left homes "damaged in all stores".
+#[test]
+fn home_gets_the_last_save_that_the_copied_stores_have() {
+    for whole in [1, 0] {
+        let later_save = "advance 1m; work a periodic";
+        let mut past = Past::after(later_save, later_save);
+        past.read_both();
+        let first = saves(&past.world).history.snapshots[0].save.clone();
+        run(&mut past.world, "delete-snapshot demo first");
+        let head = Head {
+            saves: whole,
+            list: None,
+        };
+        past.world.caller = Caller::Node(NodeId(1));
+        let mirrors = past
+            .world
+            .state
+            .repository(&first.repository)
+            .unwrap()
+            .mirrors
+            .clone();
+        for store in mirrors.into_keys() {
+            past.world
+                .apply_quietly(Operation::ReportMirror(ReportMirror {
+                    repository: first.repository.clone(),
+                    store,
+                    ticket: past.world.state.revision(),
+                    result: MirrorResult::Behind(head.clone()),
+                }))
+                .1
+                .unwrap();
+        }
+        run(&mut past.world, "admit 1; store 1; connect b; lost a; timers");
+
+        let saves = saves(&past.world);
+        assert_eq!(saves.history.latest, Some(first).filter(|_| whole == 1));
+        let said =
+            (saves.history.notices.first().cloned()).or_else(|| past.world.state.lack_of_protection(saves));
+        let expected = ["before the first save", "from the save of"][whole as usize];
+        assert!(said.unwrap().contains(expected));
+    }
 }
 
 /// The timer would have deleted the files under the running program.

@@ -13,7 +13,7 @@ use regent_types::save::RepositoryKey;
 use regent_types::{NodeId, RepositoryId, Revision, SaveId, StoreId};
 
 use super::recovery::{self, Manifests};
-use super::{Faults, Model, seeds};
+use super::{AGENTS, Faults, Model, seeds};
 
 /// Machine of each node.
 const MACHINES: [usize; 4] = [0, 1, 2, 2];
@@ -172,6 +172,8 @@ impl Model {
 
     /// Ends all faults of stores, and checks that each repository ends up in exactly two.
     pub(super) fn heal_stores(&mut self) {
+        // A home whose agent is offline may be behind.
+        (0..AGENTS.len()).for_each(|n| self.connect(n));
         self.step("advance 1m");
         for n in 0..MACHINES.len() {
             self.stores.nodes[n].is_full = false;
@@ -260,7 +262,9 @@ impl Model {
                 .state
                 .repository(&key.id)
                 .is_some_and(|one| one.mirrors.contains_key(&node.store()));
-            if is_mirror && node.phase != Phase::Off && !node.is_full && !is_missed {
+            // A fork takes its files from the mirror of its base in the same store.
+            let has_base = (key.base.as_ref()).is_none_or(|base| node.disk.iter().any(|(id, _)| id == base));
+            if is_mirror && has_base && node.phase != Phase::Off && !node.is_full && !is_missed {
                 node.disk.insert((key.id.clone(), list_of(save)));
             }
         }
@@ -335,7 +339,7 @@ impl Model {
                 self.stores.nodes[n]
                     .disk
                     .retain(|(repository, _)| repository != id);
-                Some(MirrorResult::Deleted)
+                Some(MirrorResult::Deleted(Vec::new()))
             }
             MirrorJob::Check(head) => {
                 let node = &self.stores.nodes[n];

@@ -1,0 +1,106 @@
+//! Rules for quotas, rotations and the exceptions of the failure tolerance.
+
+use regent_state::record::Saves;
+use regent_state::{Coverage, Rekeying};
+
+use super::mirrors::{mirrored, repair, tolerance};
+use super::moves::{run, saves, start};
+use crate::harness::world::World;
+
+#[test]
+fn only_faults_of_the_cluster_lower_the_tolerance() {
+    for (steps, coverage, machines) in [
+        ("work a periodic error=timeout", Coverage::Covered, 1),
+        (
+            "work a periodic error=timeout; work a periodic behind",
+            Coverage::Failing,
+            0,
+        ),
+        ("disconnect a; advance 10m", Coverage::Failing, 0),
+        ("work a periodic behind", Coverage::Excepted, 1),
+        ("work a periodic skipped=data.mdb", Coverage::Excepted, 1),
+        (
+            "work a periodic stored=10Gi; quota admin disk=1Gi; work a periodic error=quota; work a periodic behind",
+            Coverage::Excepted,
+            1,
+        ),
+    ] {
+        let mut world = mirrored();
+        run(&mut world, steps);
+        repair(&mut world);
+        let found = world.state.coverage(saves(&world), world.cluster_now());
+        assert_eq!((found, tolerance(&world)), (coverage, Some(machines)), "{steps}");
+    }
+}
+
+/// Regression: one agent reported a petabyte, and so erased the history of its user's other homes.
+#[test]
+fn home_at_the_quota_gives_up_only_its_own_old_history() {
+    let mut world = with_second_home();
+    for _ in 0..3 {
+        run(
+            &mut world,
+            "work a periodic stored=8Mi used=1Mi; work b periodic stored=8Mi used=1Mi; advance 20h",
+        );
+    }
+    let lengths = |world: &World| homes(world).map(|saves| saves.history.automatic.len());
+    run(
+        &mut world,
+        "quota admin disk=1Gi; work a periodic stored=20Gi used=1Mi",
+    );
+    let [large, small] = lengths(&world);
+    for _ in 0..4 {
+        run(
+            &mut world,
+            "work a periodic error=quota; work b periodic error=quota",
+        );
+        repair(&mut world);
+    }
+    // One repository has a snapshot, and two have a save of the last day.
+    assert_eq!(lengths(&world), [large - 1, small]);
+}
+
+/// Regression: all homes began their uploads at once, and those that did not fit were never saved again.
+#[test]
+fn rotation_takes_one_home_at_a_time_when_there_is_room() {
+    let mut world = with_second_home();
+    let rekeying = |world: &World| homes(world).map(|saves| world.state.rekeying(saves));
+    run(
+        &mut world,
+        "work a periodic stored=1Gi; work b periodic stored=1Gi",
+    );
+    run(
+        &mut world,
+        "store 1 free=2500Mi size=10Gi; first-keyring; confirm-keyring 1; rotate-keys",
+    );
+    let before = homes(&world).map(|saves| saves.history.latest.clone().unwrap());
+    run(&mut world, "work a periodic; work b periodic");
+    assert_eq!(rekeying(&world), [Some(Rekeying::LacksRoom); 2]);
+    for (saves, before) in homes(&world).into_iter().zip(before) {
+        assert_eq!(saves.history.latest.as_ref().unwrap().number, before.number + 1);
+    }
+
+    let first = saves(&world).id;
+    run(
+        &mut world,
+        &format!("store 1 free=5Gi size=10Gi; prepare-save a {first}"),
+    );
+    assert_eq!(rekeying(&world)[1], Some(Rekeying::Queued));
+    run(&mut world, "work a periodic; work b periodic");
+    assert_eq!(rekeying(&world), [None; 2]);
+}
+
+/// Returns a cluster with one home on each of the agents `a` and `b`.
+fn with_second_home() -> World {
+    let mut world = start();
+    run(
+        &mut world,
+        "create t command=c2 template=demo home=second agent=b; obey b; work b periodic",
+    );
+    world
+}
+
+fn homes(world: &World) -> [&Saves; 2] {
+    let mut all = world.state.all_saves().values();
+    [all.next().unwrap(), all.next().unwrap()]
+}
