@@ -12,6 +12,8 @@ spec:
   security: {runAsUser: 1000}
   requires: [selkies, Xvfb, xdotool, pulseaudio, xfce4-session, regent-guard-port]
   persistentHome: true
+  # Downloads that browsers and package managers fetch again.
+  saveExclude: [/.cache/pip, /.cache/uv, /.cache/yarn, /.cache/go-build, /.cache/chromium, /.cache/mozilla, /.npm/_cacache, /.cargo/registry]
   onHostLost: restore
   restart: on-failure
   stopTimeout: 30s

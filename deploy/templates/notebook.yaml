@@ -10,6 +10,8 @@ spec:
   icon: icons/notebook.svg
   requires: [jupyter-notebook, regent-guard-port]
   persistentHome: true
+  # Downloads that browsers and package managers fetch again.
+  saveExclude: [/.cache/pip, /.cache/uv, /.cache/yarn, /.cache/go-build, /.cache/chromium, /.cache/mozilla, /.npm/_cacache, /.cargo/registry]
   onHostLost: restore
   command: [sh, -ec]
   args:

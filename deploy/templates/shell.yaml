@@ -12,6 +12,8 @@ spec:
   security: {runAsUser: 1000}
   requires: [/usr/sbin/sshd]
   persistentHome: true
+  # Downloads that browsers and package managers fetch again.
+  saveExclude: [/.cache/pip, /.cache/uv, /.cache/yarn, /.cache/go-build, /.cache/chromium, /.cache/mozilla, /.npm/_cacache, /.cargo/registry]
   onHostLost: restore
   command: [sleep, infinity]
   defaultResources: {disk: 10Gi}
