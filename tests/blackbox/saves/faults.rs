@@ -27,9 +27,10 @@ pub(super) fn create(dev: &Dev) {
     shell(dev, "s", "echo one > file");
 }
 
+/// Regression: one entry that no save could take kept a drain from finishing.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "variation"]
-async fn session_stays_if_its_last_save_fails() {
+async fn skipped_entry_stays_behind_and_blocks_no_drain() {
     let program = format!(
         "cd; trap 'mkdir -p {}; exit' TERM; sleep 1000 & wait",
         "d/".repeat(300)
@@ -37,30 +38,27 @@ async fn session_stays_if_its_last_save_fails() {
     let dev = start(json!({ "command": ["sh", "-c", program] })).await;
     create(&dev);
     run(&dev, "agent drain dev");
-    let back = wait_for(&dev, "sessions/s", |session| {
+    let moved = wait_for(&dev, "sessions/s", |session| {
         session["generation"] == 2 && session["state"] == "running"
     })
     .await;
     assert_eq!(
-        (back["agentId"].as_str(), &*shell(&dev, "s", "cat file")),
-        (Some("dev"), "one\n")
+        (moved["agentId"].as_str(), &*shell(&dev, "s", "cat file")),
+        (Some("dev-2"), "one\n")
     );
-    let drain = &dev.json(&["agent", "get", "dev"])["drain"];
-    assert_eq!(drain["complete"], false);
-    for told in [
-        &back["reason"],
-        &drain["details"],
-        &dev.api(0).get("cluster").await.ok(200)["problems"],
-    ] {
-        assert!(told.to_string().contains("~/d/d/d"), "{told}");
-    }
-    assert_eq!(dev.api(0).metric("regent_homes_unprotected", "").await, 1);
-    shell(&dev, "s", "echo two > file");
+    wait_for(&dev, "agents/dev", |agent| agent["drain"]["complete"] == true).await;
+    assert_eq!(dev.json(&["agent", "get", "dev"])["drain"]["unsavedHomes"], 1);
+
+    let notices = || dev.json(&["home", "describe", "work"])["notices"].to_string();
+    let told = notices();
     assert!(
-        dev.cli_error(&["home", "snapshot", "work", "x"])
-            .contains("~/d/d/d")
+        told.contains("only on agent dev") && told.contains("~/d/d/d"),
+        "{told}"
     );
-    assert_eq!(exported(&dev, "work@x", "cat file"), "two\n");
+    run(&dev, "session hibernate s --wait");
+    assert_eq!(notices(), told);
+    run(&dev, "home dismiss work");
+    assert_eq!(notices(), "[]");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -132,18 +130,12 @@ async fn saves_stop_at_the_quota_of_the_store() {
     run(&dev, "user quota admin --disk 1Gi");
     create(&dev);
     run(&dev, "home snapshot work first");
-    let agent = as_leading_connection(&dev, "dev");
-    let home = dev.json(&["home", "describe", "work"])["id"].clone();
-    for round in 0..5 {
-        let (repository, _) = last_save(&dev);
-        let report = json!({
-            "homeId": home, "ticket": applied_index(&dev).await, "repository": repository, "storedBytes": (2_u64 << 30) - (1 << 20),
-            "result": { "progress": 1 },
-        });
-        agent.post("agents/dev/homes/reports", report).await.is(204);
-        // The home begins a new repository, and a snapshot keeps the old one.
-        run(&dev, &format!("home snapshot work unchanged-{round}"));
-    }
+    let (repository, _) = last_save(&dev);
+    // Nodes count the lengths of the files, so this is one MiB below the limit.
+    on_host(
+        &dev,
+        &format!("truncate -s 10239M $(find . -name {repository})/filler"),
+    );
 
     // The save begins below the limit, so it fails only if its bytes count before its end.
     shell(
@@ -260,8 +252,8 @@ async fn agent_reaches_only_its_own_repositories() {
     let before = applied_index(&dev).await;
     let file = |agent, name| format!("agents/{agent}/homes/files?repository={repository}&name={name}");
     let saved = |save| {
-        let result = json!({ "saved": { "save": save, "bytes": 4, "exact": true, "last": false } });
-        json!({ "homeId": home, "ticket": before, "repository": repository, "storedBytes": 0, "result": result })
+        let result = json!({ "saved": { "save": save, "bytes": 4, "used": 4, "exact": true, "recent": true, "last": false, "readErrors": false } });
+        json!({ "homeId": home, "ticket": before, "repository": repository, "result": result })
     };
     let forged = saved(json!("0".repeat(64)));
 

@@ -33,6 +33,25 @@ async fn older_disk_is_rescued_and_not_used() {
     );
 }
 
+/// Regression: a wake used the older files without a word, and saved them as the current state.
+#[tokio::test(flavor = "multi_thread")]
+async fn wake_does_not_use_an_older_disk() {
+    let dev = start(json!({ "command": ["sleep", "1000"], "hibernate": "restart" })).await;
+    create(&dev);
+    run(&dev, "session hibernate s --wait");
+    run(&dev, "home snapshot work one");
+    on_host(&dev, "cp -a agent-dev/homes disk");
+    run(&dev, "session wake s --wait");
+    shell(&dev, "s", "echo two > later");
+    run(&dev, "session hibernate s --wait");
+    run(&dev, "home snapshot work two");
+
+    on_host(&dev, "mv agent-dev/homes under; mv disk agent-dev/homes");
+    run(&dev, "session wake s");
+    wait_for(&dev, "sessions/s", |session| session["state"] == "running").await;
+    assert_eq!(shell(&dev, "s", "ls"), "file\nlater\n");
+}
+
 /// Regression: a file that was deleted this morning needed an admin with restic.
 #[tokio::test(flavor = "multi_thread")]
 async fn owner_fetches_a_deleted_file_without_a_session() {
