@@ -106,6 +106,14 @@ suite_machines() {
   /usr/bin/python3 -Bu tests/suites/machines/run.py "${REGENT_TEST_BINARY:-target/debug/regent}" "${cases[@]}"
 }
 
+suite_space() {
+  [ -n "${REGENT_TEST_BINARY-}" ] || build
+  use_tools saves
+  local cases
+  read -ra cases <<< "${REGENT_TEST_CASES-}"
+  /usr/bin/python3 -Bu tests/suites/space/run.py "${REGENT_TEST_BINARY:-target/debug/regent}" "${cases[@]}"
+}
+
 suite_readme() {
   local start=$SECONDS output pid
   # Cargo replaces itself with the program.

@@ -110,6 +110,11 @@ install_tools() {
       command -v python3 > /dev/null || from_apt python3
       from_conda lychee=0.23 mdbook=0.5
       ;;
+    space)
+      install_tools machines
+      install_tools saves
+      from_apt curl libfaketime
+      ;;
     streams)
       install_tools autobahn
       from_apt bubblewrap caddy chromium chromium-driver nginx novnc postgresql slirp4netns tigervnc-standalone-server \

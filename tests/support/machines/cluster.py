@@ -45,9 +45,9 @@ def join_command(node, flags=""):
     return "regent join " + node.run(f"regent cluster add {flags}")
 
 
-def replace(dead, node, host=None):
+def replace(dead, node, host=None, disk_size=None):
     """Returns a new machine that has taken the place of `dead`."""
-    successor = node.network.boot(host)
+    successor = node.network.boot(host, disk_size=disk_size)
     eventually(node.run, f"regent agent get {dead.name} | grep -i offline")
     flag = f"--replace {dead.name}"
     successor.run(f"{join_command(node, flag)} {flag}")

@@ -16,7 +16,7 @@ OFF_TARGET = "[Unit]\nDefaultDependencies=no\nRequires=shutdown.target\nAfter=sh
 
 
 class Machine:
-    def __init__(self, network, name, host, store_size=None):
+    def __init__(self, network, name, host, store_size=None, disk_size=None):
         """`host` is the last part of the address. With `store_size`, the store gets a disk of its own."""
         self.network = network
         self.name = name
@@ -28,7 +28,7 @@ class Machine:
         self.journal = network.folder / f"{name}.journal"
         self.clock = network.shared / f"{name}.clock"
         self.is_connected = False
-        self.disks = [Disk(self.folder / "disk", DISK_SIZE, self.folder / "layers")]
+        self.disks = [Disk(self.folder / "disk", disk_size or DISK_SIZE, self.folder / "layers")]
         if store_size:
             self.disks.append(Disk(self.folder / "store", store_size, self.path(STORE)))
         (self.folder / "opt").symlink_to(network.shared)
