@@ -6,11 +6,12 @@ from contextlib import contextmanager
 
 from machines.cluster import RESTORE, join_commands
 from machines.machine import STORE
+from off_site import OffSiteCopy
 from on_call import FILLER, FULL_DISK
 
 WEEKS = 52
 AGENTS = "'regent-agent@*'"
-# Events of a year, besides the monthly reboots, the deaths and the restore.
+# Events of a year, besides the monthly reboots, the deaths and the restores.
 COUNTS = {
     "drain": 4,
     "rolling_restart": 3,
@@ -22,6 +23,10 @@ COUNTS = {
     "replica_failure": 4,
 }
 FLIPPED_BITS = 3
+# These events stop all work, and choose the visitors of their week.
+RESTORES = ["restore", "all_machines_lost"]
+# A week with one of these events begins with disks that are as full as the status accepts.
+LOSSES = ["death", "partition", "mistaken_loss"]
 # Time until the operator reacts. Users, saves and the log keep writing meanwhile.
 FULL_DISK_SECONDS = 40
 
@@ -32,11 +37,10 @@ def plan(seed):
     weeks = [[] for _ in range(WEEKS)]
     # Damage counts as the one failure until the weekly check, and a restore stops all work.
     # So these have their weeks alone.
-    restore, *flips = chance.sample(range(4, WEEKS), 1 + FLIPPED_BITS)
-    others = [week for week in range(1, WEEKS) if week != restore and week not in flips]
-    weeks[restore].append("restore")
-    for week in flips:
-        weeks[week].append("flipped_bit")
+    alone = RESTORES + ["flipped_bit"] * FLIPPED_BITS
+    for week, name in zip(chance.sample(range(4, WEEKS), len(alone)), alone, strict=True):
+        weeks[week].append(name)
+    others = [week for week in range(1, WEEKS) if not weeks[week]]
     for week in others[::4]:
         weeks[week].append("reboots")
     for name, count in COUNTS.items():
@@ -57,8 +61,9 @@ class Events:
         self.services = services
         self.operator = operator
         self.random = random.Random(f"events {seed}")
-        self.doomed = self.random.sample(rack.machines, 3)
-        # Files of stores with a flipped bit, and their damaged content.
+        # Positions in the rack, in the order in which their machines die.
+        self.doomed = self.random.sample(range(3), 3)
+        # The damaged content of each file with a flipped bit, by its store and its path in a repository.
         self.damaged = {}
 
     def choose(self):
@@ -131,7 +136,7 @@ class Events:
         self.rack.eventually(has_moved)
 
     def death(self):
-        machine = self.doomed.pop()
+        machine = self.rack.machines[self.doomed.pop()]
         self.rack.say(f"  of {machine.name}")
         machine.destroy()
         for home in self.people.allow_loss(machine):
@@ -143,6 +148,7 @@ class Events:
     def full_disk(self):
         """Lets another program take all space, except that which ext4 keeps for root."""
         machine = self.choose()
+        self.operator.full_disk_day = self.rack.day
         machine.run(f"fallocate --length $(df --output=avail -B1 /srv | tail -n 1) {FILLER}")
         self.operator.wait_for_error(FULL_DISK)
         time.sleep(FULL_DISK_SECONDS)
@@ -169,11 +175,13 @@ class Events:
             data[self.random.randrange(len(data))] ^= 1
             with open(file, "r+b") as damaged:
                 damaged.write(data)
-            self.damaged[file] = data
+            self.damaged[store, "/".join(file.relative_to(store).parts[1:])] = data
 
     def assert_damage_is_gone(self):
-        for file, data in self.damaged.items():
-            assert not file.exists() or file.read_bytes() != data, f"the weekly check has not repaired {file}"
+        """Checks each repository, because forks share a damaged file."""
+        for (store, path), data in self.damaged.items():
+            for file in [repository / path for repository in store.iterdir()]:
+                assert not file.exists() or file.read_bytes() != data, f"the weekly check has not repaired {file}"
         self.damaged.clear()
 
     def restore(self):
@@ -199,3 +207,10 @@ class Events:
         for user in visitors:
             self.rack.eventually(self.operator.return_home, user)
             self.rack.eventually(user.check_snapshot)
+
+    def all_machines_lost(self):
+        off_site = OffSiteCopy(self.rack, self.people, self.services, self.operator)
+        off_site.make()
+        off_site.restore()
+        self.operator.wait_for_tolerance()
+        off_site.check()

@@ -5,12 +5,13 @@ import statistics
 
 from rack import require
 
-MIB = 1 << 20
 NODE = "$(systemctl show --value --property MainPID regent)"
 AGENT = "$(systemctl show --value --property MainPID regent-agent@one)"
 MEMORY = "awk '/RssAnon/ {{ print $2 / 1024 }}' /proc/{}/status"
-# Files can vanish during a walk.
+# Files can vanish during a walk. A file with several hard links counts once.
 SIZE = "(du -sk {} 2> /dev/null || true) | awk '{{ print $1 / 1024 }}'"
+STORE = "store, MiB"
+SHARED = "files that forks share, MiB"
 # The command for each level of a machine, and the growth that is only noise.
 LEVELS = {
     "memory of a node, MiB": (MEMORY.format(NODE), 10),
@@ -20,15 +21,23 @@ LEVELS = {
     # The log fills up to its 50,000 entries between two snapshots, which is most of this year.
     "log and snapshots, MiB": (SIZE.format("/var/lib/regent"), 32),
     "state as a backup, KiB": ("regent cluster backup - | wc -c | awk '{ print $1 / 1024 }'", 20),
-    # Only for the plot. Weekly visits need most of the year to fill the history of a home, and leave too little
-    # for a new repository.
-    "store, MiB": (SIZE.format("/var/lib/regent-homes"), math.inf),
+    # `check_stores` has the rules for these two.
+    STORE: (SIZE.format("/var/lib/regent-homes"), math.inf),
+    SHARED: (
+        "(find /var/lib/regent-homes -type f -links +1 -printf '%i %k\\n' 2> /dev/null || true) | sort -u"
+        " | awk '{ sum += $2 } END { print sum / 1024 }'",
+        math.inf,
+    ),
     "store without the regulars' homes, MiB": (SIZE.format('"${without_regulars[@]}" /var/lib/regent-homes'), 2),
     "repositories in a store": ("find /var/lib/regent-homes -maxdepth 1 -name '[0-9]*' | wc -l", 2),
     "folder of an agent, MiB": (SIZE.format("--exclude 'ballast*' /var/lib/regent-agent"), 2),
+    # Only for the plot.
+    "use of a disk, %": ("df --output=size,avail /srv | awk 'END { print 100 - 100 * $2 / $1 }'", math.inf),
 }
 # Ratio between the last quarter and the second one. Steady growth gives 2.3.
 MAX_GROWTH = 1.5
+# Ratio between the largest store of the last quarter and the largest earlier one. Steady growth gives 1.26.
+MAX_STORE_GROWTH = 1.15
 
 
 def measure(rack, regulars):
@@ -49,6 +58,15 @@ def check(samples):
         spring = statistics.mean(values[quarter : 2 * quarter])
         autumn = statistics.mean(values[-quarter:])
         require(autumn <= spring * MAX_GROWTH + noise, f"growth: {name} has gone from {spring:.0f} to {autumn:.0f}")
+    check_stores(samples, quarter)
+
+
+def check_stores(samples, quarter):
+    """Compares peaks, because space returns in steps. Weekly visits fill the 24 hourly saves of a home by the third quarter."""
+    require(any(sample[SHARED] for sample in samples[-quarter:]), "no forks: the repositories share no files")
+    earlier = max(sample[STORE] for sample in samples[:-quarter])
+    autumn = max(sample[STORE] for sample in samples[-quarter:])
+    require(autumn <= earlier * MAX_STORE_GROWTH, f"growth: {STORE} has gone from {earlier:.0f} to {autumn:.0f}")
 
 
 def assert_nothing_is_left(rack):

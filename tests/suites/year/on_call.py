@@ -5,12 +5,19 @@ Any other problem must end by itself.
 
 import json
 import re
+import time
 
+from disks import MIB, Disks
 from machines.cluster import join_commands
 from rack import require
 
 FILLER = "/srv/filler"
 FULL_DISK = {"disk_low", "store_full", "agent_disk_low"}
+ENLARGEMENT = 8 * MIB
+# Seconds until the status knows the new size of a disk. Agents report it with their heartbeats.
+ENLARGEMENT_INTERVAL = 12
+# Spare space that is enough for a second copy of any repository.
+ROOM_FOR_MIRROR = 40 * MIB
 
 
 class Operator:
@@ -23,12 +30,18 @@ class Operator:
         self.repairs = []
         # The days on which the status had each code as an error.
         self.errors = {}
+        self.disks = Disks(rack)
+        self.enlarged_at = 0
+        # The last day on which another program has filled a disk.
+        self.full_disk_day = None
 
     def status(self):
         status = json.loads(self.rack.admin("regent cluster status -o json"))
         for problem in status["problems"]:
             if problem["severity"] == "error":
                 self.errors.setdefault(problem["code"], set()).add(self.rack.day)
+            is_expected = self.full_disk_day == self.rack.day
+            require(is_expected or problem["code"] not in FULL_DISK, f"full disk: Regent has filled it: {problem}")
         return status
 
     def wait_for_tolerance(self):
@@ -49,6 +62,14 @@ class Operator:
 
         self.rack.eventually(is_named)
 
+    def tighten_disks(self):
+        """Fills the disks until the status objects, and enlarges them until it tolerates a failure again."""
+        self.disks.overfill()
+        self.wait_for_error({"no_room_for_loss"})
+        # The first objection does not need the reports of all agents.
+        time.sleep(ENLARGEMENT_INTERVAL)
+        self.wait_for_tolerance()
+
     def wait_for_end_of(self, code):
         def has_ended():
             problems = self.status()["problems"]
@@ -68,6 +89,7 @@ class Operator:
                 self.replace(problem)
             if problem["code"] == "unknown_repositories":
                 self.delete_repository(problem, status)
+        self.enlarge_disks({problem["code"] for problem in status["problems"] if problem["severity"] == "error"})
         assert status["failureTolerance"] >= 1, f"the failure tolerance is 0: {status['problems']}"
         return status["problems"]
 
@@ -77,6 +99,21 @@ class Operator:
             if machine.path(FILLER).exists():
                 self.repair("full disk", machine, f"rm {FILLER}")
 
+    def enlarge_disks(self, errors):
+        """Adds a little space if the status asks for room, unless a failure explains that."""
+        if errors & (FULL_DISK | {"node_unreachable"}) or time.monotonic() < self.enlarged_at + ENLARGEMENT_INTERVAL:
+            return
+        if "no_room_for_loss" in errors:
+            machines = self.rack.machines
+        elif "mirrors_missing" in errors:
+            machines = [machine for machine in self.rack.machines if self.disks.spare(machine) < ROOM_FOR_MIRROR]
+        else:
+            return
+        for machine in machines:
+            self.repairs.append((self.rack.day, "small disk", f"add {ENLARGEMENT // MIB} MiB to {machine.name}"))
+            self.disks.resize(machine, -ENLARGEMENT)
+            self.enlarged_at = time.monotonic()
+
     def replace(self, problem):
         if not self.dead:
             return
@@ -84,6 +121,7 @@ class Operator:
         command = f"regent cluster add --replace {dead.name}"
         require(f"`{command}`" in problem["action"], f"wrong advice: {problem}")
         successor = self.rack.add_machine()
+        self.disks.copy_size(dead, successor)
         output = self.repair("dead machine", self.rack.reachable()[0], command)
         [join] = join_commands(output)
         self.repair("dead machine", successor, join.replace("TOKEN", output.split()[0]))

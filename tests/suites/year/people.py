@@ -15,7 +15,7 @@ from programs.work import KEPT_NOTES, content, digest
 from rack import require
 
 USERS = 30
-# These users stay all year, keep their homes and come every week.
+# These users stay all year, keep their large homes and come every week.
 REGULARS = 3
 OCCASIONAL_VISITS = 5
 PASSWORD = "a password for the tests"
@@ -46,7 +46,9 @@ class People:
 
     def hire(self):
         self.hired += 1
-        return User(self.rack, f"user{self.hired}", self.random.random())
+        name = f"user{self.hired}"
+        home = f"large-{name}" if self.hired <= REGULARS else f"{name}-{self.rack.day}"
+        return User(self.rack, name, Home(home), self.random.random())
 
     def turn_over(self):
         """Ends the two oldest homes. One owner leaves the team, and one begins a new project."""
@@ -106,6 +108,9 @@ class Home:
             count = len(found[part])
             require(found[part] == expected[:count], f"lost files: home {self.name} has wrong {part}")
             require(count >= required, f"lost files: the {part} of home {self.name} have {count} of {required} steps")
+        if required or found["archive"]:
+            expected = digest(content(self.name, "archive", 0))
+            require(found["archive"] == expected, f"lost files: home {self.name} has a wrong archive, or none")
         for step, found_digest in found["notes"].items():
             self.check_note(step, found_digest)
         notes = {int(step) for step in found["notes"]}
@@ -120,11 +125,11 @@ class Home:
 
 
 class User:
-    def __init__(self, rack, name, seed):
+    def __init__(self, rack, name, home, seed):
         self.rack = rack
         self.name = name
         self.random = random.Random(seed)
-        self.home = Home(f"{name}-{rack.day}")
+        self.home = home
         self.folder = rack.folder / "laptops" / name
         self.folder.mkdir(parents=True)
         rack.admin(f"regent user create {name} --password-file -", PASSWORD)

@@ -7,6 +7,8 @@ import threading
 import time
 from pathlib import Path
 
+import machines.machine
+from disks import DISK_SIZE
 from machines import DAY
 from machines.network import Network
 
@@ -28,6 +30,7 @@ class Rack(Network):
 
     def __init__(self, regent, folder, fault):
         super().__init__(shutil.copy(regent, folder / "regent"), folder)
+        machines.machine.DISK_SIZE = DISK_SIZE
         self.fault = fault
         # The members of the cluster.
         self.machines = []

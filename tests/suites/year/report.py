@@ -6,7 +6,7 @@ from levels import LEVELS
 from matplotlib import rcParams
 from matplotlib.figure import Figure
 
-MARKED_EVENTS = {"death": "tab:red", "restore": "tab:green"}
+MARKED_EVENTS = {"death": "tab:red", "restore": "tab:green", "all_machines_lost": "tab:purple"}
 
 
 def write(year, result, folder):
@@ -36,8 +36,8 @@ def listed(counts):
 
 def plot(year):
     rcParams["svg.fonttype"] = "none"
-    figure = Figure(figsize=(9, 10), layout="constrained")
-    figure.supxlabel("week (red: a machine dies; green: restore from a backup)")
+    figure = Figure(figsize=(9, 12), layout="constrained")
+    figure.supxlabel("week (red: a machine dies; green: restore from a backup; purple: from the off-site copy)")
     for axes, name in zip(figure.subplots(len(LEVELS) // 2, 2, sharex=True).flat, LEVELS, strict=True):
         axes.plot([sample[name] for sample in year.samples])
         axes.set(title=name, ylim=(0, None))

@@ -47,7 +47,11 @@ class Year:
         self.events = events.Events(rack, self.people, self.services, self.operator, seed)
 
     def live(self):
-        for names in self.weeks:
+        first, *others = self.weeks
+        self.live_week(first)
+        # The status objects to full disks only when there are homes.
+        self.operator.tighten_disks()
+        for names in others:
             self.live_week(names)
         self.rack.say("checking all homes")
         for user in self.people.users:
@@ -59,7 +63,9 @@ class Year:
             levels.check(self.samples)
 
     def live_week(self, names):
-        visitors = [] if "restore" in names else self.people.choose_visitors()
+        if self.samples and any(name in events.LOSSES for name in names):
+            self.operator.tighten_disks()
+        visitors = [] if any(name in events.RESTORES for name in names) else self.people.choose_visitors()
         threads = [self.rack.spawn(self.people.work, visitors[half::2]) for half in range(2)]
         for name in names:
             self.operator.wait_for_tolerance()

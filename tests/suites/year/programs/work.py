@@ -3,7 +3,8 @@
     work.py advance KEY STEPS    does the missing steps, and syncs them
     work.py read                 prints the hashes of everything as JSON
 
-Each step adds a commit, a row, a block of a log and a note, and deletes an older note.
+Each step adds a commit, a row, a block of a log and a note, and deletes an older note. A home whose key begins with `large` has
+larger notes, so that its repository is forked about once a month, and an archive that never changes, which the forks share.
 """
 
 import hashlib
@@ -14,12 +15,14 @@ import subprocess
 import sys
 from pathlib import Path
 
-SIZES = {"commits": 2_000, "rows": 8_000, "log": 8_192, "notes": 100_000}
+SIZES = {"commits": 2_000, "rows": 8_000, "log": 8_192, "notes": 100_000, "archive": 1_000}
+LARGE_SIZES = SIZES | {"notes": 2_000_000, "archive": 12_000_000}
 KEPT_NOTES = 2
 
 
 def content(key, part, step):
-    return hashlib.shake_128(f"{key} {part} {step}".encode()).digest(SIZES[part])
+    sizes = LARGE_SIZES if key.startswith("large") else SIZES
+    return hashlib.shake_128(f"{key} {part} {step}".encode()).digest(sizes[part])
 
 
 def digest(data):
@@ -28,11 +31,12 @@ def digest(data):
 
 
 def advance(key, steps):
+    if not Path("archive").exists():
+        write_atomically("archive", content(key, "archive", 0))
+
     Path("notes").mkdir(exist_ok=True)
     for step in range(max(0, steps - KEPT_NOTES), steps):
-        Path("draft").write_bytes(content(key, "notes", step))
-        sync("draft")
-        os.rename("draft", f"notes/{step}")
+        write_atomically(f"notes/{step}", content(key, "notes", step))
     for note in Path("notes").iterdir():
         if int(note.name) < steps - KEPT_NOTES:
             note.unlink()
@@ -60,12 +64,19 @@ def advance(key, steps):
     sync("--file-system", ".")
 
 
+def write_atomically(path, data):
+    Path("draft").write_bytes(data)
+    sync("draft")
+    os.rename("draft", path)
+
+
 def read():
     database = open_database()
     log = Path("log").read_bytes() if Path("log").exists() else b""
     size = SIZES["log"]
     assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
     return {
+        "archive": digest(Path("archive").read_bytes()) if Path("archive").exists() else None,
         "commits": read_commits(),
         "rows": [digest(data) for (data,) in database.execute("select data from steps order by step")],
         "log": [digest(log[end - size : end]) for end in range(size, len(log) + 1, size)],
