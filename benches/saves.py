@@ -9,29 +9,41 @@ load   Writes to the cluster and the memory of its nodes during ten first saves.
 idle   Log entries and processor time of 100 idle sessions.
 pause  The longest pause of SQLite during 20 saves, beside 30,000 other files.
 crowd  Saves of a small home while another user's million files are saved.
-speed  First save into two stores, restore, and one file of 1 GB in 30,000 files, beside the `restic` in PATH.
-growth Size of the store after 2,000 saves of 200 MB with a growing log.
+speed  First save into two stores, restore, and one file of 1 GB in 30,000 files, beside restic.
+change Time, traffic and memory for the save of one changed file among 500,000, beside restic.
+rescue Bytes that the rescue of one changed file adds to the store, for a home of 200 MB.
+growth Size of the store on 20 simulated working days, for a home of 200 MB with a growing log and a database.
 
-Each system runs alone in new namespaces, as in nomad.py. That requires root.
+Each system runs alone in new namespaces, as in nomad.py. That requires root. `restic` must be in PATH.
+`growth` also requires Debian's libfaketime, and a build with the feature `regent-cli-linux/testing`.
 """
 
 import argparse
 import contextlib
 import json
 import os
+import random
 import signal
 import socket
+import sqlite3
 import statistics
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
+from datetime import datetime
 from pathlib import Path
 
 from dev_cluster import until
 from nomad import NAMESPACES, PORT, Nomad, Regent, megabytes
 
 TIMEOUT = 1800  # Seconds for filling or moving a home.
+HOUR = 3600
+# The simulated time of `growth`.
+DAYS = 20
+WORKING_HOURS = 8
+SAVES_PER_HOUR = 4
 OTHER_USER = {"username": "other", "role": "user", "password": os.urandom(16).hex()}
 # Fills its folder with random bytes, reports whether it has found them, and then changes ten files all the time.
 PROGRAM = f"""
@@ -176,10 +188,15 @@ def idle(system, _listener, _):
     print(f"{seconds} s: {entries} log entries; the agent and its helpers used {used / seconds:.2%} of a core")
 
 
-def save(cluster, home, snapshot=None):
+def save(cluster, home, snapshot=None, meanwhile=lambda: None):
+    """Returns the seconds that a save takes."""
     began = time.monotonic()
     cluster.api("POST", f"homes/{home}/save", {"snapshot": snapshot})
-    until(lambda: not cluster.api("GET", f"homes/{home}")["transfer"], 0.05)
+    while (state := cluster.api("GET", f"homes/{home}"))["transfer"]:
+        assert time.monotonic() < began + TIMEOUT, state
+        meanwhile()
+        time.sleep(0.05)
+    assert not state["saveError"], state
     return time.monotonic() - began
 
 
@@ -216,13 +233,13 @@ def crowd(system, listener, _):
 
 
 def fill_home(cluster, listener, files, size):
-    """Returns the folder of the new home `work`, which has no save yet."""
-    program = command(files, size, QUIET)
-    apply(cluster, command=program, save=False)
+    """Returns the folder of the new home `work`, which has no save yet. No periodic save disturbs a measurement."""
+    spec = {"command": command(round(files), round(size), QUIET), "onHostLost": "restore", "saveInterval": "1h"}
+    apply(cluster, **spec, save=False)
     cluster.create("work", "bench", "bench", home="work")
     home = Path(accept(listener, False).recv(4096).decode())
     os.sync()
-    apply(cluster, command=program)
+    apply(cluster, **spec)
     return home
 
 
@@ -246,17 +263,26 @@ def timed(*words, **env):
     return time.monotonic() - began
 
 
-def speed(system, listener, _):
+def restic(cluster, *words, **env):
+    """Returns the seconds that restic takes with a repository of its own."""
+    paths = ["--repo", cluster.folder / "restic", "--cache-dir", cluster.folder / "restic-cache"]
+    return timed("restic", *paths, *words, RESTIC_PASSWORD="bench", **env)
+
+
+def disk_usage(folder):
+    """Returns the bytes below a folder. A file with several hard links counts once."""
+    # `du` fails if a file vanishes meanwhile, but still prints the sum.
+    return int(subprocess.run(["du", "-sB1", folder], capture_output=True).stdout.split()[0])
+
+
+def speed(system, listener, scale):
     cluster = system.cluster
     node = cluster.file["nodes"][0]
     separate_stores(cluster)
-    home = fill_home(cluster, listener, 30_000, 10**9)
+    home = fill_home(cluster, listener, 30_000 * scale, 10**9 * scale)
 
     def regent(*words):
         return timed(node["command"][0], *words, REGENT_URL=node["http"], REGENT_TOKEN=cluster.file["admin_token"])
-
-    def restic(*words):
-        return timed("restic", "--no-cache", "--repo", cluster.folder / "restic", *words, RESTIC_PASSWORD="bench")
 
     saved = regent("home", "snapshot", "work", "first")
     assert len(list(cluster.folder.glob("home-store*/*/snapshots"))) == 2, "the save is not in two stores"
@@ -266,29 +292,181 @@ def speed(system, listener, _):
     fetched = regent("home", "cp", "work@first:7/7", cluster.folder / "fetched")
 
     subprocess.run(["restic", "version"], check=True)
-    restic("init")
-    peer = [restic("backup", home), restic("restore", "latest", "--target", cluster.folder / "restored")]
+    restic(cluster, "init")
+    peer = [
+        restic(cluster, "--no-cache", "backup", home),
+        restic(cluster, "--no-cache", "restore", "latest", "--target", cluster.folder / "restored"),
+    ]
     for name, own, other in zip(["save", "restore"], [saved, restored], peer, strict=False):
         print(f"{name}: {own:.1f} s, restic {other:.1f} s, ratio {own / other:.2f}")
     print(f"one file: {fetched:.2f} s, 1/{restored / fetched:.0f} of the restore")
 
 
-def growth(system, listener, _):
-    """Time only lets the cluster delete repositories, so the result is an upper bound for any number of days."""
+def change(system, listener, scale):
     cluster = system.cluster
-    home = fill_home(cluster, listener, 2_000, 2 * 10**8)
-    for _ in range(2_000):
+    home = fill_home(cluster, listener, 500_000 * scale, 5 * 10**7 * scale)
+
+    def watched_save():
+        """Returns the seconds, the bytes on the network, and the peak memory of the helper in MB."""
+        peaks = [0]
+        before = loopback_bytes()
+        seconds = save(cluster, "work", meanwhile=lambda: peaks.extend(peaks_of_helpers()))
+        return seconds, loopback_bytes() - before - idle_traffic(cluster, seconds), max(peaks)
+
+    print(f"first save: helper {watched_save()[2]:.0f} MB")
+    subprocess.run(["restic", "version"], check=True)
+    restic(cluster, "init")
+    restic(cluster, "backup", home)
+    for n in range(3):
+        (home / f"{n}/{n}").write_bytes(os.urandom(100))
+        os.sync()
+        own, traffic, memory = watched_save()
+        other = restic(cluster, "backup", home)
+        times = f"{own:.1f} s, restic {other:.1f} s, ratio {own / other:.2f}"
+        print(f"one changed file: {times}; {traffic / 1e6:.2f} MB transferred; helper {memory:.0f} MB")
+
+
+def loopback_bytes():
+    """Returns all traffic so far, also that between the nodes."""
+    return int(Path("/proc/net/dev").read_text().partition("lo:")[2].split()[0])
+
+
+def idle_traffic(cluster, seconds):
+    """Measures the heartbeats and the polling of `save`, which are no part of a save."""
+    before = loopback_bytes()
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        cluster.api("GET", "homes/work")
+        time.sleep(0.05)
+    return loopback_bytes() - before
+
+
+def peaks_of_helpers():
+    """Yields the highest resident memory that each running helper has had, in MB."""
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError, IndexError):  # The process has ended.
+            if b"\0internal\0home\0" in (process / "cmdline").read_bytes():
+                yield int((process / "status").read_text().partition("VmHWM:")[2].split()[0]) * 1024 / 1e6
+
+
+def rescue(system, listener, scale):
+    """Stops the agent until the session has moved. The result includes the first save on the other agent."""
+    cluster = system.cluster
+    store = cluster.folder / "home-store"
+    home = fill_home(cluster, listener, 2_000 * scale, 2 * 10**8 * scale)
+    save(cluster, "work")
+    system.start_agent("second")
+    used = disk_usage(home)
+    before = disk_usage(store)
+
+    system.agent.send_signal(signal.SIGSTOP)
+    (home / "7/7").write_bytes(os.urandom(100_000))
+    _moved = accept(listener, True)
+    system.agent.send_signal(signal.SIGCONT)
+    until(lambda: any(one["name"].startswith("rescued-") for one in cluster.api("GET", "homes/work")["snapshots"]), 0.5)
+    save(cluster, "work")
+    added = disk_usage(store) - before
+    print(f"home {used / 1e6:.0f} MB; the rescue adds {added / 1e6:.2f} MB, {added / used:.2%} of the home")
+
+
+def growth(system, listener, scale):
+    cluster = system.cluster
+    store = cluster.folder / "home-store"
+    home = fill_home(cluster, listener, 2_000 * scale, 18 * 10**7 * scale)
+    rows = round(20_000 * scale)
+    database = sqlite3.connect(home / "data.sqlite")
+    with database:
+        database.execute("create table notes (text)")
+        database.executemany("insert into notes values (randomblob(1000))", [()] * rows)
+
+    sizes = {}  # Bytes of each file that the store has ever had. The name of a file is its hash.
+    uploads = []  # Bytes that each save has added.
+    ids = {}  # restic's id of each save, by its name in the history.
+    repositories = set()
+
+    def work_and_save():
         with open(home / "log", "ab") as log:
             log.write(os.urandom(5_000))
+        with database:
+            database.execute("update notes set text = randomblob(1000) where rowid = ?", [random.randint(1, rows)])
         save(cluster, "work")
-    store = cluster.folder / "home-store"
-    used, stored = (int(subprocess.check_output(["du", "-sm", folder]).split()[0]) for folder in [home, store])
-    saves, uploads = (len(list(store.glob(pattern))) for pattern in ["*/snapshots/*", "*/config"])
-    print(f"{saves} saves: home {used} MiB, store {stored} MiB, ratio {stored / used:.2f}; whole uploads: {uploads}")
+
+        new = [file for file in stored_files(store) if file.name not in sizes]
+        sizes.update((file.name, file.stat().st_size) for file in new)
+        uploads.append(sum(sizes[file.name] for file in new))
+        repositories.update(file.relative_to(store).parts[0] for file in new)
+        newest = cluster.api("GET", "homes/work/history")["saves"][0]["name"]
+        ids[newest] = cluster.api("GET", "homes/work/key")["save"]
+
+    random.seed(0)
+    levels = []
+    for day in range(DAYS):
+        for hour in range(WORKING_HOURS):
+            # Only a step of more than a day lets deadlines expire, so each second day is free. The history skips those.
+            advance_clock(cluster, (day * 48 + hour) * HOUR)
+            for _ in range(SAVES_PER_HOUR):
+                work_and_save()
+        levels.append(disk_usage(store))
+        print(f"day {day + 1}: store {levels[-1] / 1e6:.0f} MB, {levels[-1] / disk_usage(home):.2f} times the home")
+
+    kept = [one["name"] for one in cluster.api("GET", "homes/work/history")["saves"]]
+    needed = size_after_prune(cluster, [ids[name] for name in kept])
+    used = disk_usage(home)
+    quarter = DAYS // 4
+    print(
+        f"the peak of the last {quarter} days is {max(levels[-quarter:]) / max(levels[:-quarter]):.2f} times the earlier one"
+    )
+    print(
+        f"{len(uploads)} saves in {len(repositories)} repositories; whole uploads: {sum(one > used / 2 for one in uploads)}"
+    )
+    print(f"largest upload after the first: {max(uploads[1:]) / used:.1%} of the home")
+    print(f"restic needs {needed / 1e6:.0f} MB for the {len(kept)} kept saves; ratio {levels[-1] / needed:.2f}")
+
+
+def stored_files(store):
+    """Yields the files of all repositories. Unlike `glob`, `walk` skips a folder that a node deletes meanwhile."""
+    for folder, _, names in os.walk(store):
+        yield from (Path(folder, name) for name in names if len(name) == 64)
+
+
+def size_after_prune(cluster, ids):
+    """Copies these saves into one repository, which then has what `restic prune --max-unused 0` would leave."""
+    password = cluster.api("GET", "homes/work/key")["password"]
+    restic(cluster, "init")
+    for save_id in ids:
+        [file] = cluster.folder.glob(f"home-store/*/snapshots/{save_id}")
+        restic(cluster, "--no-lock", "copy", "--from-repo", file.parents[1], save_id, RESTIC_FROM_PASSWORD=password)
+    return disk_usage(cluster.folder / "restic")
+
+
+def use_fake_clock(folder):
+    """Lets `advance_clock` control the programs that start later, as in the suite `year`."""
+    (folder / "clock").write_text("+0\n")
+    os.environ.update(
+        LD_PRELOAD=f"/usr/lib/{sysconfig.get_config_var('MULTIARCH')}/faketime/libfaketimeMT.so.1",
+        FAKETIME_TIMESTAMP_FILE=str(folder / "clock"),
+        FAKETIME_CACHE_DURATION="1",
+        FAKETIME_DONT_FAKE_MONOTONIC="1",
+        NO_FAKE_STAT="1",
+        REGENT_TEST_TIME_LAPSE="1",
+    )
+
+
+def advance_clock(cluster, seconds_ahead):
+    """Sets the wall clocks, and waits until a new record has their time."""
+    staged = cluster.folder / "clock.new"
+    staged.write_text(f"+{seconds_ahead}\n")
+    staged.rename(cluster.folder / "clock")
+
+    def has_followed():
+        created = cluster.api("POST", "tokens", {"expiresIn": "1m"})["createdAt"]
+        return datetime.fromisoformat(created).timestamp() > time.time() + seconds_ahead - HOUR / 2
+
+    until(has_followed, 0.5)
 
 
 def main():
-    cases = {case.__name__: case for case in [drain, load, idle, pause, crowd, speed, growth]}
+    cases = {case.__name__: case for case in [drain, load, idle, pause, crowd, speed, change, rescue, growth]}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("case", choices=cases)
@@ -297,19 +475,22 @@ def main():
     add(
         "--gigabytes", type=int, nargs="+", default=[1, 5], metavar="N", help="Sizes of the drained home [default: 1 5]"
     )
+    add("--scale", type=float, default=1, metavar="F", help="Factor for the home of the last four cases [default: 1]")
     add("--measure", type=json.loads, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.measure:
         is_nomad, size, folder = args.measure
         socket.setdefaulttimeout(TIMEOUT)
+        if args.case == "growth":
+            use_fake_clock(Path(folder))
         with contextlib.ExitStack() as cleanup, socket.create_server(("127.0.0.1", PORT)) as listener:
             system = (
                 Nomad(args.nomad, Path(folder), cleanup) if is_nomad else Regent(args.regent, Path(folder), cleanup)
             )
             system.agent = system.start_agent("first")
             return cases[args.case](system, listener, size)
-    for size in args.gigabytes if args.case == "drain" else [0]:
-        for is_nomad in [True, False] if args.nomad and size else [False]:
+    for size in args.gigabytes if args.case == "drain" else [args.scale]:
+        for is_nomad in [True, False] if args.nomad and args.case == "drain" else [False]:
             with tempfile.TemporaryDirectory(
                 prefix="regent-bench-", dir="/var/tmp"
             ) as folder:  # /tmp can be in memory.
