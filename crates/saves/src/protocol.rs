@@ -165,6 +165,8 @@ pub struct Outcome {
     pub changing: String,
     /// Entries that could not be read, with the reasons.
     pub skipped: Option<String>,
+    /// Mark that also covers the skipped entries which only a read can find. No folder with those ever has the other mark.
+    pub mark_with_unreadable: Option<Mark>,
     /// True if the disk has failed to read one of them.
     pub has_read_errors: bool,
     /// Bytes of the repository that a new save needs.

@@ -31,11 +31,11 @@ use crate::fork::Blobs;
 use crate::protocol::{Job, Mark, Outcome, Request, SaveSettings};
 use crate::repository::{Content, OpenMode, Repository, Snapshot};
 use crate::stable::StableReads;
-use crate::walk::{Home, Skipped};
+use crate::walk::{Home, Scan, Skipped};
 
 /// Limit of passes. More rarely help: a program that changes more than can be copied usually goes on doing so.
 const MAX_PASSES: usize = 3;
-/// Limit of attempts to write one draft, while each finds more unreadable entries.
+/// Limit of attempts to write one draft, while the disk fails in more files each time.
 const MAX_ATTEMPTS_PER_PASS: usize = 3;
 /// Memory of a copied entry besides its content.
 const ENTRY_BYTES: u64 = 1024;
@@ -51,16 +51,19 @@ const MAX_NAMED: usize = 3;
 
 /// Returns the base, as exact if the home equals it.
 pub(crate) fn compare(home: &Home, job: &Job) -> Result<Outcome> {
-    let scan = home.scan(|_| {})?;
+    Ok(outcome_of(&home.scan(|_| {})?, job))
+}
+
+fn outcome_of(scan: &Scan, job: &Job) -> Outcome {
     let mark = job.base.unwrap_or_default();
-    Ok(Outcome {
+    Outcome {
         mark,
         is_exact: scan.equals(&mark),
         bytes: scan.used_bytes,
         skipped: scan.skipped.describe(),
         has_read_errors: scan.skipped.has_read_errors,
         ..Outcome::default()
-    })
+    }
 }
 
 pub(crate) fn run(home: &Home, job: &Job, settings: SaveSettings) -> Result<Outcome> {
@@ -73,7 +76,8 @@ pub(crate) fn run(home: &Home, job: &Job, settings: SaveSettings) -> Result<Outc
     let top = Path::new("");
     // On tmpfs, a write through `mmap` sets no time. The last save must not miss such a write, so it reads all files.
     let trusts_times = !is_last || rustix::fs::statfs(home.root.path()).at(top)?.f_type != TMPFS;
-    let compared = compare(home, job)?;
+    let first_scan = home.scan(|_| {})?;
+    let compared = outcome_of(&first_scan, job);
     if compared.is_exact && trusts_times && fork.is_none() {
         return Ok(compared);
     }
@@ -151,8 +155,13 @@ pub(crate) fn run(home: &Home, job: &Job, settings: SaveSettings) -> Result<Outc
         // A frozen save has no fingerprint, because the next save must read its copied files again. See `copy_changes`.
         fingerprint: home_equals_draft.then_some(fingerprint),
     };
+    let has_failed_reads = !home.unreadable.lock().is_empty();
     Ok(Outcome {
         mark,
+        mark_with_unreadable: has_failed_reads.then_some(Mark {
+            fingerprint: first_scan.fingerprint,
+            ..mark
+        }),
         is_exact,
         bytes: compared.bytes,
         changing: if is_exact {
@@ -208,14 +217,14 @@ struct Frozen {
 type Entries = Box<dyn Iterator<Item = Result<(Entry, Content)>> + Send>;
 
 impl Save<'_> {
-    /// Writes a draft. If entries turn out to be unreadable, the draft has only parts of them,
-    /// and is written again without them.
+    /// Writes a draft. If the disk fails in the middle of files, the draft has only parts of them, and is written again without
+    /// them.
     fn pass(&self, parent: Option<&Snapshot>) -> Result<Draft> {
         let mut parent = parent.cloned();
         for _ in 0..MAX_ATTEMPTS_PER_PASS {
-            let unreadable = self.home.unreadable.lock().len();
+            let cut_files = self.home.cut_files.load(Ordering::Relaxed);
             let draft = self.write(parent.as_ref().as_slice(), &|| self.read_entries())?;
-            if self.home.unreadable.lock().len() == unreadable {
+            if self.home.cut_files.load(Ordering::Relaxed) == cut_files {
                 return Ok(draft);
             }
             parent = Some(draft.snapshot);
@@ -233,15 +242,26 @@ impl Save<'_> {
     fn read_entries(&self) -> Entries {
         let home = self.home.clone();
         let reads = StableReads::new(home.clone());
-        Box::new(self.home.walk().map_ok(move |mut found| {
-            let content: Content = match found.open() {
-                Ok(file) => file.map(|file| reads.content(&found.entry, file)),
+        // The walk enters a folder before its attributes are read.
+        let mut last_failed = None::<PathBuf>;
+        Box::new(self.home.walk().filter_map_ok(move |mut found| {
+            if last_failed
+                .as_ref()
+                .is_some_and(|failed| found.entry.path.starts_with(failed))
+            {
+                return None;
+            }
+            match found.open() {
+                Ok(file) => {
+                    let content: Content = file.map(|file| reads.content(&found.entry, file));
+                    Some((found.entry, content))
+                }
                 Err(error) => {
                     home.unreadable.lock().insert(found.entry.path.clone(), error);
-                    Some(Box::new(std::io::empty()))
+                    last_failed = Some(found.entry.path);
+                    None
                 }
-            };
-            (found.entry, content)
+            }
         }))
     }
 
@@ -286,7 +306,8 @@ impl Save<'_> {
         Ok(Some(merged))
     }
 
-    /// Copies the entries that differ from the draft into memory. Returns `None` if they have become too large.
+    /// Copies the entries that differ from the draft into memory. Returns `None` if they have become too large, or if one cannot
+    /// be opened.
     fn copy_changes(&self, draft: &Draft) -> Result<Option<Frozen>> {
         let mut frozen = Frozen::default();
         let mut bytes = 0;
@@ -302,7 +323,9 @@ impl Save<'_> {
             if bytes > self.max_copy_bytes {
                 return Ok(None);
             }
-            let file = found.open()?;
+            let Ok(file) = found.open() else {
+                return Ok(None);
+            };
             let mut entry = found.entry;
             let mut content = Vec::with_capacity(usize::try_from(size).unwrap_or_default());
             if let Some(file) = file {

@@ -12,6 +12,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek as _};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -154,6 +155,7 @@ impl Read for Reader {
         let home = &self.reads.home;
         let bytes = read.unwrap_or_else(|error| {
             home.unreadable.lock().insert(self.path.clone(), error);
+            home.cut_files.fetch_add(1, Ordering::Relaxed);
             self.file.set_limit(0);
             0
         });

@@ -13,6 +13,7 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
@@ -49,6 +50,8 @@ pub(crate) struct Home {
     pub(crate) pipe: Arc<Pipe>,
     /// Entries that this job has failed to read. Later walks skip them.
     pub(crate) unreadable: Arc<Mutex<HashMap<PathBuf, Error>>>,
+    /// Number of those that have failed in the middle of their content.
+    pub(crate) cut_files: Arc<AtomicUsize>,
     excluded: Arc<Gitignore>,
 }
 
@@ -68,6 +71,7 @@ impl Home {
             budget: Budget::new(job.max_bytes),
             pipe,
             unreadable: Arc::default(),
+            cut_files: Arc::default(),
             excluded: Arc::new(excluded.build()?),
         })
     }

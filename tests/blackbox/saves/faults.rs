@@ -9,6 +9,7 @@ use regent_harness::wire::Api;
 use regent_harness::{Dev, eventually_matches, send};
 use reqwest::Method;
 use ring::hmac;
+use rustix::fs::XattrFlags;
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -59,6 +60,26 @@ async fn skipped_entry_stays_behind_and_blocks_no_drain() {
     assert_eq!(notices(), told);
     run(&dev, "home dismiss work");
     assert_eq!(notices(), "[]");
+}
+
+/// Regression: a comparison missed a file that fails only when it is read, so its folder was rescued sixteen times. The status
+/// then blamed the new agent.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
+async fn folder_with_a_failing_file_is_set_aside() {
+    let dev = start(json!({ "command": ["sleep", "1000"] })).await;
+    create(&dev);
+    run(&dev, "home snapshot work first");
+    let file = on_host(&dev, "find $PWD/agent-dev/homes -name file");
+    rustix::fs::setxattr(file.trim(), &b"user.\xff"[..], b"", XattrFlags::empty()).unwrap();
+    run(&dev, "session delete s --wait");
+    run(&dev, "agent drain dev --wait");
+
+    assert_eq!(dev.json(&["agent", "get", "dev"])["drain"]["unsavedHomes"], 1);
+    let home = dev.json(&["home", "describe", "work"]);
+    assert_eq!(home["snapshots"].as_array().unwrap().len(), 1, "{home}");
+    assert!(home["skipped"].is_null(), "{home}");
+    run(&dev, "home revert work first");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -333,6 +333,7 @@ impl Execution<'_, '_> {
         let new_base = Some((repository, saved.mark));
         if self.note.base != new_base || self.helper.origin < self.job.origin {
             self.note.base = new_base;
+            self.note.unreadable = saved.mark_with_unreadable.zip(saved.skipped.clone());
             if let Err(error) = self.remember().await {
                 tracing::warn!(%error, "failed to write note; keeping it in memory");
             }
@@ -366,7 +367,7 @@ impl Execution<'_, '_> {
         let mut note = Note {
             transfer: Some(transfer),
             is_partial: true,
-            base: None,
+            ..Note::default()
         };
         // Mark the copy as partial before changing it. Skip this on a retry: the failed restore may have filled the disk, and
         // the write would fail too.
@@ -403,12 +404,16 @@ impl Execution<'_, '_> {
     }
 
     async fn is_unchanged(&mut self) -> Result<bool, Failure> {
-        let compared = self.helper.run(Task::Compare, self.mark()).await?;
+        let (mark, failed_reads) = match self.note.unreadable.clone() {
+            Some((mark, errors)) => (Some(mark), Some(errors)),
+            None => (self.mark(), None),
+        };
+        let compared = self.helper.run(Task::Compare, mark).await?;
         let equals_save = compared.is_exact;
-        match compared.skipped {
+        match failed_reads.or(compared.skipped) {
             // The copy is unchanged except for a skipped file. No save has that file, and another rescue would skip it too.
             Some(skipped) if equals_save => Err(Failure::new(format!(
-                "it keeps its former folder of the home until these are readable or deleted: {skipped}"
+                "it keeps its former folder of the home until an operator deletes these or makes them readable: {skipped}"
             ))),
             _ => Ok(equals_save),
         }

@@ -27,6 +27,9 @@ pub(super) struct Note {
     pub(super) is_partial: bool,
     /// Last save that was made from the copy or restored into it. The helper checks whether the copy still equals it.
     pub(super) base: Option<(RepositoryId, Mark)>,
+    /// Mark of the copy with the entries that this save has failed to read, and their errors. A comparison reads no file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) unreadable: Option<(Mark, String)>,
 }
 
 pub(super) struct Notes {

@@ -1,8 +1,10 @@
 //! A failed job says why, and harms no earlier save.
 
 use std::fs;
+use std::path::{Path, PathBuf};
 
 use regent_saves::protocol::{Reply, Request};
+use rustix::fs::{XattrFlags, setxattr};
 use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 
 use crate::caller::{Caller, Hook};
@@ -99,6 +101,27 @@ fn unreadable_entries_keep_their_last_versions() {
             format!("1\n1\n1\n{round}\n")
         );
     }
+}
+
+/// Regression: a program that kept creating such files made each save fail, which counts as a fault of the cluster.
+#[test]
+#[ignore = "variation"]
+fn new_files_that_cannot_be_opened_fail_no_save() {
+    let caller = Caller::new("mkdir odd; echo 1 | tee file odd/inner");
+    let home = PathBuf::from(caller.sh("pwd").trim());
+    let spoil = |path: &Path| setxattr(path, &b"user.\xff"[..], b"", XattrFlags::empty()).unwrap();
+    spoil(&home.join("odd"));
+    let mut numbers = 0..;
+    let saved = caller.try_save(None, move |request: &Request| {
+        if matches!(request, Request::Put(_) | Request::Freeze) {
+            let path = home.join(numbers.next().unwrap().to_string());
+            fs::write(&path, "new").unwrap();
+            spoil(&path);
+        }
+        None
+    });
+    caller.restore(saved.unwrap().mark, None);
+    assert_eq!(caller.sh("ls ../other"), "file\n");
 }
 
 #[test]
