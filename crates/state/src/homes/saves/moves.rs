@@ -101,7 +101,14 @@ impl Saves {
     fn finish_move(&mut self, revision: Revision) {
         self.folder = Folder::Saved;
         self.is_abandoned = false;
-        self.history.held = self.history.latest.clone();
+        // The skipped entries are in the former folder. The new one has nothing that the save lacks.
+        let history = &mut self.history;
+        for save in [&mut history.latest, &mut history.exact].into_iter().flatten() {
+            save.is_partial = false;
+        }
+        history.skipped.clear();
+        history.has_read_errors = false;
+        history.held = history.latest.clone();
         self.jobs.based = revision;
         self.jobs.progress = None;
         self.jobs.origin = self.target().map(|target| target.origin).unwrap_or_default();

@@ -170,10 +170,11 @@ impl Saves {
 
     /// Returns true if an agent keeps its old copy, because that has entries which no save could read.
     pub fn is_set_aside_on(&self, agent: &AgentId) -> bool {
-        let Some((_, OldCopy::Former { save: Some(save), .. })) = self.old_copies.get(agent) else {
-            return false;
+        let save = match self.old_copies.get(agent) {
+            Some((_, OldCopy::Former { save, .. } | OldCopy::Unsaved { base: save, .. })) => save.as_ref(),
+            Some((_, OldCopy::Partial(_))) | None => None,
         };
-        save.is_partial && self.jobs.errors.contains_key(agent)
+        save.is_some_and(|save| save.is_partial) && self.jobs.errors.contains_key(agent)
     }
 
     /// Returns the agents that have a copy, or are getting one.
