@@ -24,7 +24,7 @@ use crate::record::{
     SessionState, SetByOperator, Subject, Usage, WaiterLocation,
 };
 use crate::sessions::exclusive::PreviousAgent;
-use crate::sessions::loss_policy::is_restored_automatically;
+use crate::sessions::loss_policy::may_be_restored;
 use crate::sessions::reported::ReportedSession;
 use crate::sessions::{hosts, sync};
 use crate::state::State;
@@ -266,7 +266,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
         && txn.state().sessions_of_agent(id).any(|session| {
             session.options.is_movable()
                 || session.state.is_restoring()
-                || is_restored_automatically(txn.state(), session)
+                || may_be_restored(txn.state(), session)
         })
     {
         // Its sessions must not be placed on it again.

@@ -28,7 +28,8 @@ use regent_types::{AgentId, Revision};
 use super::exclusive::PreviousAgent;
 use super::lifecycle::{self, EndCause, StartCause};
 use super::loss_policy::{
-    gives_up_changes, is_restored_automatically, may_move_without_stop, may_write_to_folder, restorable_home,
+    gives_up_changes, is_restored_automatically, may_be_restored, may_move_without_stop, may_write_to_folder,
+    restorable_home,
 };
 use super::placement::{self, Demand};
 use super::requests::{self, SessionOperation, wrong_state};
@@ -71,7 +72,7 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
     }
 
     let reason = format!("agent {id} has been offline for its host timeout");
-    restore_elsewhere(txn, id, &reason);
+    restore_elsewhere(txn, id, &reason, is_restored_automatically);
 
     // Homes stop waiting for a final save if their sessions do. A session that was moving is on another agent already.
     let state = txn.state().clone();
@@ -105,9 +106,14 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
 }
 
 /// Lets the sessions with `onHostLost: restore` leave a lost agent.
-fn restore_elsewhere(txn: &mut Txn<'_>, agent: &AgentId, reason: &str) {
+fn restore_elsewhere(
+    txn: &mut Txn<'_>,
+    agent: &AgentId,
+    reason: &str,
+    may_leave: fn(&State, &Session) -> bool,
+) {
     for session in sessions_in(txn, agent, |state| !state.is_final()) {
-        if is_restored_automatically(txn.state(), &session) {
+        if may_leave(txn.state(), &session) {
             leave_with_last_save(txn, &session, agent, reason);
         }
     }
@@ -246,7 +252,8 @@ pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str) {
     fail_commands(txn, open, &format!("the agent {why}"));
 
     let reason = format!("agent {id} {why}");
-    restore_elsewhere(txn, id, &reason);
+    // The machine will not return, so a session waits for its stores, or takes an earlier save.
+    restore_elsewhere(txn, id, &reason, may_be_restored);
     moves::abandon(txn, id, |_| true);
     revoke_lease(txn, id, &reason);
     for session in sessions_in(txn, id, |state| !state.is_final()) {

@@ -9,8 +9,18 @@ pub(super) fn gives_up_changes(state: &State, session: &Session) -> bool {
     session.options.is_movable() || is_restored_automatically(state, session)
 }
 
+/// Returns true if a session [may be restored](may_be_restored), and a store has that save whole.
+pub(super) fn is_restored_automatically(state: &State, session: &Session) -> bool {
+    let has_whole_save = |home: SavedHome| {
+        home.saves
+            .restore_point()
+            .is_some_and(|save| state.is_intact(save))
+    };
+    may_be_restored(state, session) && restorable_home(state, session).is_some_and(has_whole_save)
+}
+
 /// Returns true if a session has `onHostLost: restore`, and its last save lacks only the most recent changes.
-pub(crate) fn is_restored_automatically(state: &State, session: &Session) -> bool {
+pub(crate) fn may_be_restored(state: &State, session: &Session) -> bool {
     let options = &session.options;
     if options.on_host_lost != Some(HostLostPolicy::Restore)
         || options.is_exclusive()
@@ -22,7 +32,7 @@ pub(crate) fn is_restored_automatically(state: &State, session: &Session) -> boo
     let Some(SavedHome { saves, .. }) = restorable_home(state, session) else {
         return false;
     };
-    !saves.is_behind() && saves.restore_point().is_some_and(|save| state.is_intact(save))
+    !saves.is_behind() && saves.restore_point().is_some()
 }
 
 /// Returns true if the session moves although its agent has not confirmed the end of its program.
