@@ -68,6 +68,8 @@ def rotation_waits_for_room(network):
         assert_saves_go_on(homes)
         assert_no_store_is_full(client)
     print(f"after the rotation, in {rounds} rounds of saves: {usage(nodes)}")
+    # An upload of this size can begin before the log has the disks from after the previous one.
+    release(nodes, HOME_MEBIBYTES * MIB)
     eventually(assert_healthy, *nodes)
     verify(folders(nodes), homes)
 
