@@ -53,6 +53,11 @@ def copies_made_during_work_restore_each_home(network):
         print(f"{home.name}: {reason}")
         assert f"from the save of {save['createdAt']}" in reason, f"{home.name} has {save}, but says: {reason}"
         assert home in complete or "no store has all files of a later one" in reason, reason
+        # Regent drops automatic saves that no archive has. It only marks such snapshots.
+        for later in home.history():
+            if later["atRisk"]:
+                assert later["name"].startswith("state") and later["name"] not in home.snapshots, later
+                home.client.run(f"regent home delete {home.name}@{later['name']}")
 
     for home in homes:
         home.write_note()

@@ -1,6 +1,7 @@
 """Copies backups and stores while people work, and restores them on new machines. Runs the commands of docs/operate/backup.md."""
 
 import copy
+import json
 import re
 
 from machines import PROJECT
@@ -93,6 +94,15 @@ class OffSiteCopy:
                 self.homes[user] = user.home
         self.rack.admin(f"regent agent delete {former.name}")
 
+    def delete_incomplete_snapshots(self, user):
+        """Follows the advice of the status. The archives may have only the name of a snapshot from during the copy."""
+        user.log_in()
+        for save in json.loads(user.regent(f"home history {user.home.name} -o json")):
+            if save["atRisk"]:
+                is_late = save["name"] == f"step-{len(user.home.steps) + 1}"
+                require(is_late, f"lost files: no archive has {user.home.name}@{save['name']}")
+                user.regent(f"home delete {user.home.name}@{save['name']}")
+
     def repair(self, machine, command):
         return self.operator.repair("all machines lost", machine, command)
 
@@ -104,5 +114,6 @@ class OffSiteCopy:
                 home.snapshot_steps = 0
             user.home = home
             if home.steps:
+                self.rack.eventually(self.delete_incomplete_snapshots, user)
                 for action in user.check_home, user.check_snapshot, user.fetch_deleted_note, user.delete_session:
                     self.rack.eventually(user.attempt, action)

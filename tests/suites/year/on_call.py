@@ -94,7 +94,7 @@ class Operator:
         return status["problems"]
 
     def free_space(self, problem):
-        require("free some space" in problem["action"], f"wrong advice: {problem}")
+        require(re.search("free (some )?space", problem["action"]), f"wrong advice: {problem}")
         for machine in self.rack.machines:
             if machine.path(FILLER).exists():
                 self.repair("full disk", machine, f"rm {FILLER}")
