@@ -236,6 +236,9 @@ impl<'a> Report<'a> {
         }
         stores::update(txn, id, |repository| {
             if let Some(size) = self.op.size {
+                // The files of an unfinished save count as used. Otherwise its retry would begin a fork, and upload them again.
+                let added = size.bytes.saturating_sub(repository.size.bytes);
+                repository.used_bytes = size.bytes.min(repository.used_bytes.saturating_add(added));
                 repository.size.bytes = size.bytes;
                 // Later on, a file can also have a second name because a fork has taken it.
                 if repository.head.saves == 0 {

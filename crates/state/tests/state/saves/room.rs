@@ -1,6 +1,6 @@
 //! Rules for quotas, rotations and the exceptions of the failure tolerance.
 
-use regent_state::record::Saves;
+use regent_state::record::{Disk, Saves};
 use regent_state::{Coverage, Rekeying};
 
 use super::mirrors::{mirrored, repair, tolerance};
@@ -88,6 +88,33 @@ fn rotation_takes_one_home_at_a_time_when_there_is_room() {
     assert_eq!(rekeying(&world)[1], Some(Rekeying::Queued));
     run(&mut world, "work a periodic; work b periodic");
     assert_eq!(rekeying(&world), [None; 2]);
+}
+
+/// Regression: the files of a failed save counted as garbage, so its retry uploaded them again to a fork.
+#[test]
+fn failed_upload_causes_no_fork() {
+    let mut world = start();
+    run(
+        &mut world,
+        "work a periodic stored=100Mi error=full; work a periodic",
+    );
+    assert_eq!(world.state.repositories().len(), 1);
+}
+
+/// Regression: after a reboot during a fork, the tolerance stayed 0 on a disk that still took all other saves.
+#[test]
+fn missed_fork_needs_only_the_room_for_new_changes() {
+    let mut world = mirrored();
+    run(&mut world, "work a periodic stored=8Mi used=1Mi; work a periodic");
+    let latest = saves(&world).history.latest.as_ref().unwrap();
+    let fork = world.state.repository(&latest.repository).unwrap();
+    let disk = Disk {
+        free: 150 << 20,
+        size: 1_000 << 20,
+    };
+    let stores = world.state.store_map(world.cluster_now());
+    let has_room = |store: &str| stores.has_room_for_mirror(fork, &store.parse().unwrap(), Some(disk));
+    assert!(has_room("store-2") && !has_room("store-3"));
 }
 
 /// Returns a cluster with one home on each of the agents `a` and `b`.

@@ -28,7 +28,7 @@ pub struct Repository {
     pub base: Option<Save>,
     /// Size, as a node has last measured it.
     pub size: RepositorySize,
-    /// Bytes that its last save needs, as the agent has reported them. At most its size.
+    /// Bytes that its last save needs, as the agent has reported them, and those that were added since. At most its size.
     pub used_bytes: u64,
     /// True if a job could not read it from any store. It then takes no more saves.
     pub is_damaged: bool,

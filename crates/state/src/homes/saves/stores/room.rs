@@ -110,6 +110,13 @@ impl StoreMap<'_> {
         if faults::breaks(HomeFault::RoomIgnored) {
             return true;
         }
+        // A store that was offline during a fork has only missed new changes.
+        let mirror = repository.mirrors.get(store);
+        if repository.base.is_some()
+            && mirror.is_some_and(|mirror| Some(mirror.since) == repository.id.created())
+        {
+            return repository.size.own() <= disk.room();
+        }
         let mut relatives = self.state.relatives_of(&repository.id);
         let shares_files =
             relatives.any(|other| other.mirrors.get(store).is_some_and(|mirror| mirror.has(1)));
