@@ -174,7 +174,7 @@ async fn store_has_a_new_disk_which_fills() {
     on_host(&dev, "touch home-store/new-disk");
     healthy(&dev.client()).await;
     on_host(&dev, "fallocate -l 30m home-store/filler");
-    named(&dev.client(), "store_full", "free some space").await;
+    named(&dev.client(), "store_full", "free space").await;
     on_host(&dev, "rm home-store/filler");
     healthy(&dev.client()).await;
     on_host(&dev, "umount --lazy home-store");

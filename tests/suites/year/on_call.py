@@ -18,6 +18,8 @@ ENLARGEMENT = 8 * MIB
 ENLARGEMENT_INTERVAL = 12
 # Spare space that is enough for a second copy of any repository.
 ROOM_FOR_MIRROR = 40 * MIB
+# Seconds after which missing mirrors count as an error. The status waits for a real hour.
+MIRROR_PATIENCE = 90
 
 
 class Operator:
@@ -32,6 +34,7 @@ class Operator:
         self.errors = {}
         self.disks = Disks(rack)
         self.enlarged_at = 0
+        self.mirrored_at = time.monotonic()
         # The last day on which another program has filled a disk.
         self.full_disk_day = None
 
@@ -89,7 +92,12 @@ class Operator:
                 self.replace(problem)
             if problem["code"] == "unknown_repositories":
                 self.delete_repository(problem, status)
-        self.enlarge_disks({problem["code"] for problem in status["problems"] if problem["severity"] == "error"})
+        errors = {problem["code"] for problem in status["problems"] if problem["severity"] == "error"}
+        if all(problem["code"] != "mirrors_missing" for problem in status["problems"]):
+            self.mirrored_at = time.monotonic()
+        elif time.monotonic() > self.mirrored_at + MIRROR_PATIENCE:
+            errors.add("mirrors_missing")
+        self.enlarge_disks(errors)
         assert status["failureTolerance"] >= 1, f"the failure tolerance is 0: {status['problems']}"
         return status["problems"]
 
