@@ -227,6 +227,8 @@ pub const MIN_STORE_QUOTA_BYTES: u64 = 640 << 20;
 pub const MIN_HISTORY_MS: u64 = DAY_MS;
 /// Free space that saves leave on a disk, because the log may be on it: a tenth, and at most this many bytes.
 pub const MAX_STORE_RESERVE_BYTES: u64 = 4 << 30;
+/// Time until the log has the free space of all disks after an upload. Covers two heartbeats of agents at the default interval.
+pub const DISK_REPORT_DELAY_MS: u64 = 25_000;
 /// Notices about lost and rescued work that a home keeps. One loss usually causes two.
 pub const MAX_HOME_NOTICES: usize = 4;
 /// Number of folder stores that have each repository.

@@ -86,7 +86,11 @@ fn rotation_takes_one_home_at_a_time_when_there_is_room() {
         &format!("store 1 free=5Gi size=10Gi; prepare-save a {first}"),
     );
     assert_eq!(rekeying(&world)[1], Some(Rekeying::Queued));
-    run(&mut world, "work a periodic; work b periodic");
+
+    // Regression: the second upload began before the disks were reported again, and took the room for a loss.
+    run(&mut world, "work a periodic; work b periodic; work a periodic");
+    assert_eq!(rekeying(&world), [None, Some(Rekeying::Queued)]);
+    run(&mut world, "advance 25000; work b periodic");
     assert_eq!(rekeying(&world), [None; 2]);
 }
 

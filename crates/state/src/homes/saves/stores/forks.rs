@@ -20,7 +20,7 @@ use super::mirrors;
 use super::record::{Head, Mirror, Repository, RepositorySize};
 use crate::faults::{self, HomeFault};
 use crate::homes::saves::SavedHome;
-use crate::limits::{MAX_REPOSITORY_SAVES, MIN_UNUSED_BYTES};
+use crate::limits::{DISK_REPORT_DELAY_MS, MAX_REPOSITORY_SAVES, MIN_UNUSED_BYTES};
 use crate::record::{OldCopy, Save, Saves};
 use crate::state::State;
 use crate::txn::Txn;
@@ -30,7 +30,7 @@ use crate::txn::Txn;
 pub enum Rekeying {
     /// Its next save uploads all files with the new password.
     Due,
-    /// It waits for the upload of another home.
+    /// It waits for the upload of another home, and for the reports of the disks after that.
     Queued,
     /// The stores or the quota of its owner have no room for the upload.
     LacksRoom,
@@ -138,7 +138,7 @@ impl State {
         }
 
         let mut others = self.all_saves().values().filter(|other| other.id != saves.id);
-        if others.any(|other| self.is_uploading_again(other)) {
+        if others.any(|other| self.is_uploading_again(other) || self.has_just_uploaded_again(other)) {
             return Some(Rekeying::Queued);
         }
         Some(Rekeying::Due)
@@ -152,6 +152,17 @@ impl State {
             && !saves.jobs.errors.contains_key(&saves.writer)
             && self.agent(&saves.writer).is_some_and(|agent| agent.is_online());
         is_whole_upload && is_working && saves.history.latest.is_some()
+    }
+
+    /// Returns true if a home has uploaded all its files so recently that the disks in the log may not include them.
+    fn has_just_uploaded_again(&self, saves: &Saves) -> bool {
+        // Skip the first save of a home, so that a stream of new homes cannot delay a rotation for ever.
+        let mut later = saves.history.automatic.iter().skip(1).map(|named| &named.save);
+        later.any(|save| {
+            let is_recent = self.now() < save.at.0 + DISK_REPORT_DELAY_MS;
+            let repository = self.repository(&save.repository);
+            is_recent && save.number == 1 && repository.is_some_and(|new| new.base.is_none())
+        })
     }
 
     /// Returns the save with which a new repository of this agent can begin.
@@ -182,9 +193,12 @@ pub(crate) fn create(
         .and_then(|id| state.repository(id))
         .is_some_and(|current| current.is_damaged);
     let needs_new_password = !is_rescue && state.rekeying(saves) == Some(Rekeying::Due);
-    let base = state
-        .base_for(saves, agent)
-        .filter(|_| !has_met_damage && !needs_new_password)
+    let save = if has_met_damage || needs_new_password {
+        None
+    } else {
+        state.base_for(saves, agent)
+    };
+    let base = save
         .and_then(|save| Some((save, state.repository(&save.repository)?)))
         // Its stores may be deleting it.
         .filter(|(_, base)| base.delete_at.is_none());
