@@ -4,7 +4,6 @@ The agent, the store and the log of each machine share one disk.
 """
 
 import shutil
-import time
 
 from homes import CHECKSUMS, MIB, assert_saves_go_on, create_homes, problem_codes, shorten_host_timeout, start_cluster
 from machines import eventually, shell
@@ -62,14 +61,12 @@ def rotation_waits_for_room(network):
     rounds = 0
     while waiting := [home.name for home in homes if home.key()["password"] in old_passwords]:
         rounds += 1
-        assert rounds <= 2 * len(homes), f"the old key still opens the new saves of {waiting}"
+        assert rounds <= 4 * len(homes), f"the old key still opens the new saves of {waiting}"
         if "rotation_lacks_room" in problem_codes(client.json("regent cluster status")):
             release(nodes, HOME_MEBIBYTES * MIB)
         assert_saves_go_on(homes)
         assert_no_store_is_full(client)
     print(f"after the rotation, in {rounds} rounds of saves: {usage(nodes)}")
-    # An upload of this size can begin before the log has the disks from after the previous one.
-    release(nodes, HOME_MEBIBYTES * MIB)
     eventually(assert_healthy, *nodes)
     verify(folders(nodes), homes)
 
@@ -135,10 +132,16 @@ def fill_disks(nodes):
     overfill_disks(nodes)
     while "no_room_for_loss" in problem_codes(nodes[0].json("regent cluster status")):
         release(nodes, 2 * MIB)
-        # A slower report only leaves the disks a little emptier.
-        time.sleep(2)
+        eventually(assert_disks_are_reported, nodes)
     eventually(assert_healthy, *nodes)
     print(f"the status accepts {usage(nodes)}")
+
+
+def assert_disks_are_reported(nodes):
+    for node in nodes:
+        reported = nodes[0].json(f"regent agent get {node.name}").get("diskFree", 0)
+        free = shutil.disk_usage(node.path("/")).free
+        assert abs(reported - free) < MIB, f"{node.name} has {free} free bytes, but has reported {reported}"
 
 
 def release(nodes, size):

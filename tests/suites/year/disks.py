@@ -27,6 +27,13 @@ class Disks:
         for machine in self.rack.machines:
             self.resize(machine, self.spare(machine) - TOO_LITTLE)
 
+    def assert_reported(self):
+        """Asserts that each agent has reported its overfilled disk."""
+        for machine in self.rack.machines:
+            agent = self.rack.query(f"regent agent get {machine.name}")
+            assert "diskFree" in agent, agent
+            assert agent["diskFree"] - agent["diskTotal"] // 5 < self.spare(machine) + TOO_LITTLE // 2, agent
+
     def copy_size(self, former, successor):
         """Leaves a new machine as much space as its predecessor had."""
         self.resize(successor, self.filled.get(former.name, 0))

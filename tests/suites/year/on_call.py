@@ -68,9 +68,8 @@ class Operator:
     def tighten_disks(self):
         """Fills the disks until the status objects, and enlarges them until it tolerates a failure again."""
         self.disks.overfill()
+        self.rack.eventually(self.disks.assert_reported)
         self.wait_for_error({"no_room_for_loss"})
-        # The first objection does not need the reports of all agents.
-        time.sleep(ENLARGEMENT_INTERVAL)
         self.wait_for_tolerance()
 
     def wait_for_end_of(self, code):
