@@ -365,7 +365,10 @@ impl<'a> Helper<'a> {
         }
         // A fork has its own configuration, and the files that its first save has added so far.
         let is_own = name == FileName::config() || self.files.0.contains_key(&name);
-        let repository = key.base.as_ref().filter(|_| !is_own).unwrap_or(&key.id);
+        let repository = match &key.base {
+            Some(base) if !is_own => base,
+            Some(_) | None => &key.id,
+        };
         let SaveService { client, agent, .. } = self.saves;
         let read = |connection| client.repository_file(agent, connection, repository, &name, range);
         let file = self.saves.send_across_reconnects(self.token, read).await;

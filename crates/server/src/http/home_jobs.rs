@@ -333,14 +333,14 @@ pub(super) async fn add_file(
     let granted = state
         .writable_repository(&id, &file.repository)
         .ok_or_else(|| not_granted(&id))?;
+    // The quota does not stop this, because a fork is how a home gets rid of its unused bytes. It adds at most the size of its base.
     if file.take {
-        let base = granted.open_base().filter(|_| file.name.is_shareable());
-        let base = base.ok_or_else(|| {
-            ApiError::field(
+        let (Some(base), true) = (granted.open_base(), file.name.is_shareable()) else {
+            return Err(ApiError::field(
                 "take",
                 "is only for packs and index files of a first save with a base",
-            )
-        })?;
+            ));
+        };
         return match mirrored(&app, state, granted)
             .take(&file.name, &base.repository)
             .await

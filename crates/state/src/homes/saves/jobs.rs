@@ -173,7 +173,9 @@ impl State {
         };
         let is_save = matches!(duty, Duty::Save { .. });
         let mut job = self.job_with(home, duty, repository);
-        job.room = record.filter(|_| is_save).and_then(|record| self.room_in(record));
+        if is_save {
+            job.room = record.and_then(|record| self.room_in(record));
+        }
         // An old copy needs no origin, because a rescue must save an outdated folder, too.
         if !matches!(role, Role::Old(..)) {
             job.origin = saves.required_origin().unwrap_or_default();

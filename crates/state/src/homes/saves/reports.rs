@@ -415,7 +415,7 @@ impl<'a> Report<'a> {
             (JobResult::Found, OldCopy::Former { save, is_known }) => {
                 let unsaved = OldCopy::Unsaved {
                     repository: None,
-                    base: save.clone().filter(|_| *is_known),
+                    base: if *is_known { save.clone() } else { None },
                 };
                 self.set_old_copy(txn, saves, unsaved);
                 if !has_room {

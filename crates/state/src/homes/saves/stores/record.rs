@@ -48,7 +48,10 @@ impl Repository {
 
     /// Returns the base of a fork until that has its first save.
     pub fn open_base(&self) -> Option<&Save> {
-        self.base.as_ref().filter(|_| self.head.saves == 0)
+        if self.head.saves > 0 {
+            return None;
+        }
+        self.base.as_ref()
     }
 }
 
