@@ -81,8 +81,6 @@ async fn reject_invalid_join_requests(dev: &Dev) {
         "{:?}",
         cluster.problems
     );
-    let promoted = client.promote_member(NodeId(4)).await;
-    assert_eq!(refused(promoted.map(drop)).0, Code::WrongState);
     client.remove_member(NodeId(4)).await.unwrap();
     assert_eq!(
         refused(client.remove_member(NodeId(9)).await.map(drop)).0,

@@ -184,17 +184,11 @@ function NodeButtons({ member, status }: { member: Member; status: Cluster }) {
       await attempt(() => send('DELETE', `/cluster/members/${id}`), `Node ${id} was removed.`);
     }
   };
-  const promote = () => attempt(() => send('POST', `/cluster/members/${id}/promote`), `Node ${id} votes now.`);
   return (
     <>
       {member.reachable && member.voter && id !== status.leader && (
         <button type="button" onClick={lead} aria-label={`Make leader: node ${id}`}>
           Make leader
-        </button>
-      )}
-      {isAdmin.value && member.reachable && !member.voter && (
-        <button type="button" onClick={promote} aria-label={`Make voter: node ${id}`}>
-          Make voter
         </button>
       )}
       {isAdmin.value && !member.reachable && (

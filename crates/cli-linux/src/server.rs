@@ -232,10 +232,6 @@ fn options(config: &ServerConfig, joined: Option<PathBuf>) -> anyhow::Result<Opt
         home_store: config.home_store.clone(),
         audit_log: config.audit_log.clone(),
         backups: backup_schedule(config)?,
-        remove_dead_after: config.remove_dead_after.map(HumanDuration::duration),
-        min_voters: config
-            .min_voters
-            .map_or(regent_server::DEFAULT_MIN_VOTERS, std::num::NonZeroUsize::get),
         limits: Limits {
             connections_per_address: config.connections_per_address,
             requests_per_second: config

@@ -115,19 +115,6 @@ impl Client {
             .await
     }
 
-    /// Makes a member a voter immediately. Fails if the member is not up to date.
-    ///
-    /// # Errors
-    /// [`Code::Forbidden`] for callers other than admins; [`Code::MemberNotFound`]; [`Code::WrongState`] if it is not up to
-    /// date.
-    pub async fn promote_member(&self, id: NodeId) -> Result<Cluster, Error> {
-        self.fetch(
-            ApiRequest::post(["cluster", "members", &id.to_string(), "promote"])
-                .retry_policy(RetryPolicy::Idempotent),
-        )
-        .await
-    }
-
     /// Returns the last revision that the node that answers has applied.
     ///
     /// # Errors

@@ -168,7 +168,6 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(machines::join))
         .routes(routes!(members::join))
         .routes(routes!(members::remove))
-        .routes(routes!(members::promote))
         .routes(routes!(health::livez))
         .routes(routes!(health::readyz))
         .routes(routes!(health::health))

@@ -48,9 +48,8 @@ mod trusted_proxies;
 pub use http::openapi_json;
 pub use membership::join::{JoinError, Joining};
 pub use options::{
-    BackupSchedule, Credentials, DEFAULT_ELECTION_TIMEOUT, DEFAULT_HEARTBEAT, DEFAULT_MIN_VOTERS,
-    DEFAULT_STALE_AFTER, Files, HttpClientAuth, HttpFiles, Limits, MemoryDisk, Options, SnapshotPolicy,
-    Sockets, has_log,
+    BackupSchedule, Credentials, DEFAULT_ELECTION_TIMEOUT, DEFAULT_HEARTBEAT, DEFAULT_STALE_AFTER, Files,
+    HttpClientAuth, HttpFiles, Limits, MemoryDisk, Options, SnapshotPolicy, Sockets, has_log,
 };
 pub use server::{Error, Server};
 pub use session_domain::SessionDomain;

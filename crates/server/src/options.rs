@@ -25,8 +25,6 @@ use crate::trusted_proxies::TrustedProxies;
 pub const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(10);
 /// Default time without a heartbeat after which an agent is offline.
 pub const DEFAULT_STALE_AFTER: Duration = Duration::from_secs(30);
-/// Default for [`Options::min_voters`].
-pub const DEFAULT_MIN_VOTERS: usize = 3;
 
 /// Options of a node.
 pub struct Options {
@@ -69,10 +67,6 @@ pub struct Options {
     pub home_store: Option<String>,
     /// File to which all events are appended [default: none].
     pub audit_log: Option<PathBuf>,
-    /// Time after which an unreachable voter is removed automatically [default: disabled].
-    pub remove_dead_after: Option<Duration>,
-    /// Never remove unreachable voters below this number of voters.
-    pub min_voters: usize,
     /// Limits per caller.
     pub limits: Limits,
     /// Proxies whose `X-Forwarded-For` header is trusted for the client addresses of logins.
@@ -155,8 +149,6 @@ impl Options {
             backups: None,
             home_store: None,
             audit_log: None,
-            remove_dead_after: None,
-            min_voters: DEFAULT_MIN_VOTERS,
             limits: Limits::default(),
             trusted_proxies: TrustedProxies::default(),
             session_domain: None,

@@ -13,9 +13,9 @@ use crate::record::{Cluster, Quota, RecoveryKey, Restored, Role, User};
 use crate::state::State;
 use crate::store::tables::{AnyRecord, EventKind};
 use crate::templates::builtin;
+use crate::tokens;
 use crate::txn::Txn;
 use crate::users::{self, CreateUser};
-use crate::{members, tokens};
 
 pub(crate) mod browser_access;
 pub(crate) mod keys;
@@ -40,8 +40,6 @@ pub struct InitCluster {
 pub enum AuditedRequest {
     /// Transfer of the leadership, to this node if given.
     Transfer(Option<NodeId>),
-    /// Immediate promotion of a member to a voter.
-    Promote(NodeId),
     /// A backup.
     Backup,
     /// A read of the recovery key.
@@ -151,11 +149,6 @@ pub(crate) fn audit_request(txn: &mut Txn<'_>, request: &AuditedRequest) -> Appl
             txn.authorize(Permission::TransferLeadership)?;
             let to = to.map(|to| format!("to node {to}")).unwrap_or_default();
             txn.emit(EventKind::ClusterTransferRequested, cluster, &to);
-        }
-        AuditedRequest::Promote(id) => {
-            txn.authorize(Permission::PromoteMember)?;
-            let member = AnyRecord::Member(Arc::new(members::find(txn, *id)?));
-            txn.emit(EventKind::MemberPromotionRequested, member, "");
         }
         AuditedRequest::RecoveryKey => {
             txn.authorize(Permission::ReadRecoveryKey)?;

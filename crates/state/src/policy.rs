@@ -112,7 +112,6 @@ pub enum Permission<'a> {
 
     ReadMetricHistory,
     TransferLeadership,
-    PromoteMember,
     RemoveMember,
     TakeBackup,
     ReadRecoveryKey,
@@ -541,7 +540,6 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
 
         P::ReadMetricHistory => operator(false, "read the metrics of the cluster"),
         P::TransferLeadership => operator(false, "transfer the leadership"),
-        P::PromoteMember => admin(false, "promote members"),
         P::RemoveMember => admin(false, "remove members"),
         P::TakeBackup => admin(false, "take backups"),
         P::ReadRecoveryKey => admin(false, "read the recovery key"),

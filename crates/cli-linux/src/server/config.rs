@@ -132,22 +132,14 @@ pub(crate) struct ServerConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) join_token_file: Option<PathBuf>,
 
-    /// Automatically remove voters unreachable for longer than this [default: disabled].
-    #[arg(long, value_name = "DURATION", help_heading = "Dead members and agents")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) remove_dead_after: Option<HumanDuration>,
-    /// Never auto-remove below this number of voters [default: 3].
-    #[arg(long, value_name = "N", help_heading = "Dead members and agents")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) min_voters: Option<NonZeroUsize>,
     /// Interval between heartbeats of agents [default: 10s].
-    #[arg(long, value_name = "DURATION", help_heading = "Dead members and agents")]
+    #[arg(long, value_name = "DURATION", help_heading = "Heartbeats of agents")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) heartbeat: Option<HumanDuration>,
     /// Mark an agent offline after this time without a heartbeat [default: 30s].
     ///
     /// Must be at least three times --heartbeat.
-    #[arg(long, value_name = "DURATION", help_heading = "Dead members and agents")]
+    #[arg(long, value_name = "DURATION", help_heading = "Heartbeats of agents")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) stale_after: Option<HumanDuration>,
 

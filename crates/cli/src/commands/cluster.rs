@@ -15,10 +15,6 @@ use super::user::QuotaArgs;
 use crate::linux_only::LinuxOnly;
 use crate::output::{self, Format, or_dash};
 
-const PROMOTE_HELP: &str = "\
-A new member becomes a voter automatically after it has been healthy for some time. This command
-skips the wait, but fails if the member has not caught up with the log.";
-
 const REMOVE_HELP: &str = "\
 The node ID of a removed member cannot be used again. Fails if the remaining members would have
 no quorum. If the node still runs, the command first waits until other stores have its saves.";
@@ -63,12 +59,6 @@ pub(crate) enum Command {
     /// Replace the keys of the cluster, so that those on a removed machine are worthless.
     #[command(after_help = keys::ROTATE_HELP)]
     RotateKeys,
-    /// Make a member a voter immediately.
-    #[command(after_help = PROMOTE_HELP)]
-    Promote {
-        /// Node ID of the member.
-        id: NodeId,
-    },
     /// Remove a member permanently.
     #[command(after_help = REMOVE_HELP)]
     Remove {
@@ -178,7 +168,6 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             }
             show_quota(&client.default_quota().await?, format)
         }
-        Command::Promote { id } => show(&client.promote_member(id).await?, format),
         Command::Remove { id, force: true } => show(&client.force_remove_member(id).await?, format),
         Command::Remove { id, force: false } => show(&remove(client, id).await?, format),
         Command::Transfer { to } => show(&client.transfer_leadership(to).await?, format),

@@ -6,13 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use regent_types::NodeId;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
 use super::joining::MemberInfo;
 use crate::config::Member;
@@ -21,9 +20,6 @@ use crate::error::ChangeError;
 use crate::health::monitor::{Monitor, exchange_reports};
 use crate::node::Node;
 use crate::timing::REPORT_INTERVAL;
-
-/// Time between two attempts of a promotion while another change is in progress.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The Raft membership as seen by the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -90,17 +86,10 @@ impl Node {
             .await
     }
 
-    /// Makes learners voters. Waits for other changes, because an operator and the reconciler may promote at the same time.
+    /// Makes learners voters.
     pub async fn promote(&self, learners: BTreeSet<NodeId>, deadline: Instant) -> Result<(), ChangeError> {
-        loop {
-            let ids = learners.iter().map(|id| id.0).collect();
-            match self.change(ChangeMembers::AddVoterIds(ids), deadline).await {
-                Err(ChangeError::Concurrent) if Instant::now() + RETRY_DELAY < deadline => {
-                    sleep(RETRY_DELAY).await;
-                }
-                result => return result,
-            }
-        }
+        let ids = learners.iter().map(|id| id.0).collect();
+        self.change(ChangeMembers::AddVoterIds(ids), deadline).await
     }
 
     /// Removes a voter or a learner.

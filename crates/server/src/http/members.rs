@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::http::{Request, StatusCode};
 use axum::response::Response;
 use regent_raft::View;
-use regent_state::operation::{AdmitMember, AuditedRequest};
+use regent_state::operation::AdmitMember;
 use regent_state::record::{self, Subject};
 use regent_state::{Caller, Operation, Permission, Request as Proposal};
 use regent_types::cluster::{Cluster, Join, JoinResponse, JoinedMember};
@@ -26,7 +26,6 @@ use crate::app::AppState;
 use crate::auth::caller::bearer_token;
 use crate::cluster::REQUEST_DEADLINE;
 use crate::ids::secret_hash;
-use crate::leader::client::LeaderChangeError;
 use crate::membership::join::folder_name;
 use crate::request::{Committed, WriteRequest};
 
@@ -199,41 +198,6 @@ pub(super) async fn remove(
             StatusCode::OK
         },
         done.revision,
-        &cluster_status(app, &view),
-    ))
-}
-
-/// Promote a member to voter
-///
-/// Makes the member a voter now instead of after its probation. The member must have caught up. Requires the
-/// role admin.
-#[utoipa::path(post, path = "/api/v1/cluster/members/{id}/promote", tag = "cluster", operation_id = "promoteMember",
-    params(("id" = u64, Path, description = "Node id")),
-    responses((status = 200, description = "The cluster", body = Cluster), WriteProblems))]
-pub(super) async fn promote(
-    Name(id): Name<NodeId>,
-    Query(NoQuery {}): Query<NoQuery>,
-    request: WriteRequest,
-) -> Result<Response> {
-    let app = &request.app;
-    let view = app.read().await?;
-    let caller = request.caller.revalidate(&view.state, app.node().cluster_now())?;
-    caller.authorize(&view.state, Permission::PromoteMember)?;
-    if !view.state.member(&id).is_some_and(|member| member.is_live()) {
-        return Err(ApiError::not_found(regent_state::RecordKind::Member, id));
-    }
-    let leader = app.node().status().leader;
-    let leader = leader.ok_or(LeaderChangeError::Unreachable)?;
-    request.audit(AuditedRequest::Promote(id)).await?;
-    let deadline = Instant::now() + REQUEST_DEADLINE;
-    app.leader()
-        .promote(leader, id, deadline)
-        .await
-        .map_err(|error| ApiError::from(error).at(view.revision))?;
-    let view = app.node().view();
-    Ok(response::json(
-        StatusCode::OK,
-        view.revision,
         &cluster_status(app, &view),
     ))
 }

@@ -29,7 +29,7 @@ const NODE_INFO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Extra time for the network when another node pings an agent.
 const CALL_MARGIN: Duration = Duration::from_millis(250);
 
-/// Reason why a change of the leadership or of the voters is not confirmed.
+/// Reason why a transfer of the leadership is not confirmed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum LeaderChangeError {
     #[error("the leader cannot be reached; nothing was changed")]
@@ -41,7 +41,7 @@ pub(crate) enum LeaderChangeError {
     /// The leader refused the change, for this reason.
     #[error("{0}")]
     Refused(String),
-    #[error("the change was started but not confirmed in time; GET /cluster shows the leader and the voters")]
+    #[error("the change was started but not confirmed in time; GET /cluster shows the leader")]
     Unconfirmed,
 }
 
@@ -118,23 +118,25 @@ impl LeaderClient {
     }
 
     /// Asks `leader` to transfer the leadership to `to`, or to any voter that has caught up.
+    ///
+    /// Sends the request once, because a retry could reach the next leader and transfer again.
     pub(crate) async fn transfer(
         &self,
         leader: NodeId,
         to: Option<NodeId>,
         deadline: Instant,
     ) -> Result<(), LeaderChangeError> {
-        self.change(leader, NodeRequest::Transfer(to), deadline).await
-    }
-
-    /// Asks `leader` to make a learner a voter now.
-    pub(crate) async fn promote(
-        &self,
-        leader: NodeId,
-        id: NodeId,
-        deadline: Instant,
-    ) -> Result<(), LeaderChangeError> {
-        self.change(leader, NodeRequest::Promote(id), deadline).await
+        let response = self.call_node(leader, &NodeRequest::Transfer(to), deadline).await;
+        match response {
+            Ok(Some(LeaderResponse::Done)) => Ok(()),
+            Ok(Some(LeaderResponse::Refused(reason))) => Err(LeaderChangeError::Refused(reason)),
+            Ok(_) | Err(CallError::NoAnswer(_)) => Err(LeaderChangeError::Unconfirmed),
+            Err(CallError::Busy) => Err(LeaderChangeError::Busy),
+            Err(CallError::Refused(reason)) => Err(LeaderChangeError::NotLeading(reason)),
+            Err(CallError::UnknownNode(_) | CallError::Unreachable(_) | CallError::TooLarge { .. }) => {
+                Err(LeaderChangeError::Unreachable)
+            }
+        }
     }
 
     /// Returns the program version and disk space of a node, or `None` if it does not answer.
@@ -272,26 +274,6 @@ impl LeaderClient {
             }),
             // A partitioned leader never answers, but its successor does.
             () = self.node.leader_is_gone(leader) => Err(self.no_leader()),
-        }
-    }
-
-    /// Sends a change to `leader` once. A retry could reach the next leader and change it again.
-    async fn change(
-        &self,
-        leader: NodeId,
-        request: NodeRequest,
-        deadline: Instant,
-    ) -> Result<(), LeaderChangeError> {
-        let response = self.call_node(leader, &request, deadline).await;
-        match response {
-            Ok(Some(LeaderResponse::Done)) => Ok(()),
-            Ok(Some(LeaderResponse::Refused(reason))) => Err(LeaderChangeError::Refused(reason)),
-            Ok(_) | Err(CallError::NoAnswer(_)) => Err(LeaderChangeError::Unconfirmed),
-            Err(CallError::Busy) => Err(LeaderChangeError::Busy),
-            Err(CallError::Refused(reason)) => Err(LeaderChangeError::NotLeading(reason)),
-            Err(CallError::UnknownNode(_) | CallError::Unreachable(_) | CallError::TooLarge { .. }) => {
-                Err(LeaderChangeError::Unreachable)
-            }
         }
     }
 

@@ -23,9 +23,9 @@ use crate::stores::{HomeStore, remote};
 
 /// Timeout for handling one request of another node. The caller retries after that.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout of a leadership transfer or a promotion. Both need several syncs, and the caller does not retry them. Clients wait
+/// Timeout of a leadership transfer, which needs several syncs. The caller does not retry it. Clients wait
 /// 6 s for a node.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time that an agent has to answer a ping. A restarted agent waits this long if its host crashed without closing the
 /// previous connection.
 pub(super) const AGENT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -82,7 +82,6 @@ impl RequestHandler {
             NodeRequest::WaiterHeartbeat(process) => leader.record_waiter_heartbeat(process).map(done),
             NodeRequest::AbandonGrant(name, token) => leader.abandon_grant(&name, token).map(done),
             NodeRequest::Transfer(to) => leader.transfer(to, deadline).await,
-            NodeRequest::Promote(id) => leader.promote(id, deadline).await,
             NodeRequest::NodeInfo => {
                 let info = NodeInfo {
                     problems: self.problems.report(),
@@ -121,9 +120,8 @@ impl PeerService for RequestHandler {
         async move {
             let request = decode(&body)
                 .ok_or_else(|| format!("cannot read the request of node {from}: its version may differ"))?;
-            let is_change = matches!(request, NodeRequest::Transfer(_) | NodeRequest::Promote(_));
-            let timeout = if is_change {
-                CHANGE_TIMEOUT
+            let timeout = if matches!(request, NodeRequest::Transfer(_)) {
+                TRANSFER_TIMEOUT
             } else {
                 REQUEST_TIMEOUT
             };

@@ -36,8 +36,6 @@ pub(super) enum NodeRequest {
     Transfer(Option<NodeId>),
     /// Return the program version and disk space. Answered by every node.
     NodeInfo,
-    /// Make a learner a voter if it has caught up.
-    Promote(NodeId),
     /// Ping the agent of a connection. Answered by the node that holds the connection.
     ProbeAgent(AgentId, Epoch),
     /// Send a [`StreamOpenFrame`](regent_types::frame::StreamOpenFrame), as JSON, to the agent of a connection. Answered by
@@ -55,9 +53,9 @@ pub(super) enum LeaderResponse {
     Done,
     /// One value per item of the request, in the same order.
     Values(Vec<Option<u64>>),
-    /// The leadership or membership change was refused, for this reason.
+    /// The transfer of the leadership was refused, for this reason.
     Refused(String),
-    /// The leadership or membership change has started, but was not confirmed in time.
+    /// The transfer of the leadership has started, but was not confirmed in time.
     Pending,
     /// A [`NodeInfo`](crate::leader::node_info::NodeInfo) as JSON.
     NodeInfo(String),

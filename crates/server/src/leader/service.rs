@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use regent_raft::time::system::{boot_ms, millis};
-use regent_raft::{ChangeError, Node, ProposeError, ReadError, TransferError, View};
+use regent_raft::{Node, ProposeError, ReadError, TransferError, View};
 use regent_state::faults::{self, Fault};
 use regent_state::record::WaiterLocation;
 use regent_state::{Caller, Leadership, Operation, Rejection, Request};
@@ -32,8 +32,6 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which the leader checks its quorum. Well below the shortest election timeout, because a longer pause counts
 /// as a gap.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Log entries that a node may lag and still become a voter. A node applies that many in well under a second.
-pub(crate) const MAX_VOTER_LAG: u64 = 1_000;
 
 /// The part of a node that works only while the node leads.
 #[derive(Default)]
@@ -135,33 +133,6 @@ impl LeaderService {
             Err(error @ (TransferError::NoCandidate | TransferError::Stopped(_))) => {
                 Ok(LeaderResponse::Refused(error.to_string()))
             }
-        }
-    }
-
-    /// Makes a learner a voter now, without the probation that the reconciler of members requires.
-    pub(super) async fn promote(&self, id: NodeId, deadline: Instant) -> Result<LeaderResponse, ReadError> {
-        let node = self.node()?;
-        let consensus = node.raft_membership().ok_or_else(not_leading)?;
-        if consensus.voters.contains(&id) {
-            return Ok(LeaderResponse::Done);
-        }
-        if !consensus.learners.contains(&id) {
-            let reason = format!("node {id} does not receive the log yet; try again");
-            return Ok(LeaderResponse::Refused(reason));
-        }
-        match consensus.behind.get(&id) {
-            None => Ok(LeaderResponse::Refused(format!("node {id} is unreachable"))),
-            Some(lag) if *lag > MAX_VOTER_LAG => Ok(LeaderResponse::Refused(format!(
-                "node {id} is {lag} log entries behind; promote it when it has caught up"
-            ))),
-            Some(_) => match node.promote([id].into(), deadline).await {
-                Ok(()) => Ok(LeaderResponse::Done),
-                Err(ChangeError::NotLeader) => Err(not_leading()),
-                Err(ChangeError::Unknown) => Ok(LeaderResponse::Pending),
-                Err(error @ (ChangeError::Concurrent | ChangeError::Refused(_))) => {
-                    Ok(LeaderResponse::Refused(error.to_string()))
-                }
-            },
         }
     }
 

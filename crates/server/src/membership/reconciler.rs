@@ -4,8 +4,7 @@
 //! voter once it has caught up and stayed healthy. A node that was removed leaves the Raft membership. The reconciler also
 //! adds to the state what it lacks: the founding members, new addresses of members, and a feature level that all support.
 //!
-//! Unreachable voters are removed only if [`crate::Options::remove_dead_after`] is set, and never below
-//! [`crate::Options::min_voters`].
+//! An unreachable voter stays until an operator replaces or removes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,7 +20,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::node_info_cache::NodeInfoCache;
 use crate::cluster::ClusterHandle;
-use crate::leader::service::MAX_VOTER_LAG;
 use crate::options::Options;
 
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
@@ -29,6 +27,8 @@ const RECONCILE_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_STEPS: usize = 16;
 /// Timeout of one step. It is retried after that.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Log entries that a node may lag and still become a voter. A node applies that many in well under a second.
+const MAX_VOTER_LAG: u64 = 1_000;
 /// Time for which a learner must be reachable and caught up before it becomes a voter.
 const PROBATION: Duration = Duration::from_secs(5);
 
@@ -49,8 +49,6 @@ enum Step {
     Promote(BTreeSet<NodeId>),
     /// Raise the feature level of the cluster.
     RaiseFeatureLevel(u32),
-    /// Remove a voter that exceeded `remove_dead_after`.
-    RemoveDeadVoter(NodeId),
 }
 
 /// Health of the other members, as observed by this leader.
@@ -58,8 +56,7 @@ enum Step {
 struct MemberHealth {
     /// Since when each learner is reachable and caught up.
     healthy_since: BTreeMap<NodeId, Instant>,
-    /// Since when each voter is unreachable.
-    unreachable_since: BTreeMap<NodeId, Instant>,
+    unreachable_voters: BTreeSet<NodeId>,
     /// The last step that failed, with its error. The same failure is logged only once.
     last_failure: Option<(Step, String)>,
 }
@@ -74,11 +71,7 @@ impl MemberHealth {
         for id in consensus.learners.iter().filter(|id| is_healthy(id)) {
             self.healthy_since.entry(*id).or_insert(now);
         }
-        self.unreachable_since
-            .retain(|id, _| consensus.voters.contains(id) && !reachable.contains(id));
-        for id in consensus.voters.difference(reachable) {
-            self.unreachable_since.entry(*id).or_insert(now);
-        }
+        self.unreachable_voters = consensus.voters.difference(reachable).copied().collect();
     }
 
     fn healthy_for(&self, id: NodeId, now: Instant) -> Duration {
@@ -86,19 +79,6 @@ impl MemberHealth {
             .get(&id)
             .map_or(Duration::ZERO, |since| now.duration_since(*since))
     }
-
-    fn unreachable_for(&self, id: NodeId, now: Instant) -> Duration {
-        self.unreachable_since
-            .get(&id)
-            .map_or(Duration::ZERO, |since| now.duration_since(*since))
-    }
-}
-
-/// Conditions for removing an unreachable voter automatically.
-#[derive(Debug, Clone, Copy)]
-struct DeadVoterPolicy {
-    remove_after: Duration,
-    min_voters: usize,
 }
 
 /// Reconciles the membership of the cluster until its task is stopped.
@@ -143,13 +123,6 @@ impl MembershipReconciler {
         let reachable: BTreeSet<NodeId> = reachable.map(|member| member.id).collect();
         let now = Instant::now();
         health.update(consensus, &reachable, now);
-        let policy = self
-            .options
-            .remove_dead_after
-            .map(|remove_after| DeadVoterPolicy {
-                remove_after,
-                min_voters: self.options.min_voters,
-            });
         let supported_level = |id| {
             // An unreachable node may have been downgraded since its last report.
             let info = reachable.contains(&id).then(|| self.node_info.of(id)).flatten();
@@ -157,14 +130,8 @@ impl MembershipReconciler {
         };
         for _ in 0..MAX_STEPS {
             let view = node.view();
-            let Some(step) = next_step(
-                &view.state,
-                consensus,
-                health,
-                (node.id(), now),
-                supported_level,
-                policy,
-            ) else {
+            let Some(step) = next_step(&view.state, consensus, health, (node.id(), now), supported_level)
+            else {
                 health.last_failure = None;
                 return;
             };
@@ -233,10 +200,6 @@ impl MembershipReconciler {
                 );
                 Ok(())
             }
-            Step::RemoveDeadVoter(id) => {
-                let reason = "unreachable for longer than --remove-dead-after".to_owned();
-                self.write(Operation::RemoveMember { id, reason }).await
-            }
         }
     }
 
@@ -276,7 +239,6 @@ fn next_step(
     health: &MemberHealth,
     (own_id, now): (NodeId, Instant),
     supported_level: impl Fn(NodeId) -> Option<u32>,
-    policy: Option<DeadVoterPolicy>,
 ) -> Option<Step> {
     state.cluster_id()?;
     if consensus.changing {
@@ -297,7 +259,7 @@ fn next_step(
         let remaining: Vec<&NodeId> = consensus.voters.iter().filter(|id| *id != removed).collect();
         let reachable = remaining
             .iter()
-            .filter(|id| !health.unreachable_since.contains_key(id));
+            .filter(|id| !health.unreachable_voters.contains(id));
         if consensus.voters.contains(removed) && 2 * reachable.count() <= remaining.len() {
             return None;
         }
@@ -317,23 +279,7 @@ fn next_step(
         .copied()
         .filter(|id| health.healthy_for(*id, now) >= PROBATION)
         .collect();
-    if !ready.is_empty() {
-        return Some(Step::Promote(ready));
-    }
-    let policy = policy?;
-    let dead = consensus
-        .voters
-        .iter()
-        .copied()
-        .find(|id| health.unreachable_for(*id, now) >= policy.remove_after)?;
-    // The remaining voters need a reachable majority.
-    let remaining = consensus.voters.len() - 1;
-    let reachable = consensus
-        .voters
-        .iter()
-        .filter(|id| health.unreachable_for(**id, now).is_zero())
-        .count();
-    (remaining >= policy.min_voters && 2 * reachable > remaining).then_some(Step::RemoveDeadVoter(dead))
+    (!ready.is_empty()).then_some(Step::Promote(ready))
 }
 
 #[cfg(test)]
@@ -351,7 +297,6 @@ mod tests {
         consensus: RaftMembership,
         health: MemberHealth,
         now: Instant,
-        policy: Option<DeadVoterPolicy>,
     }
 
     impl Cluster {
@@ -367,7 +312,6 @@ mod tests {
                 },
                 health: MemberHealth::default(),
                 now: Instant::now(),
-                policy: None,
             };
             cluster.apply(Operation::InitCluster(InitCluster {
                 cluster_id: ClusterId::new("c").unwrap(),
@@ -427,7 +371,6 @@ mod tests {
                 &self.health,
                 (OWN_ID, self.now),
                 supported_level,
-                self.policy,
             )
         }
     }
@@ -507,32 +450,8 @@ mod tests {
     }
 
     #[test]
-    fn dead_voter_is_removed_only_if_enough_voters_remain() {
-        let day = Duration::from_hours(24);
+    fn unreachable_voter_stays() {
         let mut cluster = Cluster::new();
-        let remove = Some(Step::RemoveDeadVoter(NodeId(3)));
-        assert_eq!(cluster.step_after(day, &[1, 2]), None, "off by default");
-        cluster.policy = Some(DeadVoterPolicy {
-            remove_after: day,
-            min_voters: 3,
-        });
-        assert_eq!(cluster.step_after(day, &[1, 2]), None, "two would remain");
-        for id in [4, 5] {
-            cluster.admit(id);
-            cluster.consensus.voters.insert(NodeId(id));
-        }
-        assert_eq!(cluster.step_after(day / 2, &[1, 2, 4, 5]), remove);
-        assert_eq!(
-            cluster.step_after(Duration::ZERO, &[1, 2, 3, 4, 5]),
-            None,
-            "it came back"
-        );
-        assert_eq!(cluster.step_after(day / 2, &[1, 2, 4]), None, "too early");
-        assert_eq!(cluster.step_after(day / 2, &[1, 2, 4]), remove);
-        assert_eq!(
-            cluster.step_after(day, &[1, 2]),
-            None,
-            "no reachable majority would remain"
-        );
+        assert_eq!(cluster.step_after(Duration::from_hours(24), &[1, 2]), None);
     }
 }

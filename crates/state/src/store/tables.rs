@@ -273,7 +273,6 @@ event_kinds! {
     ClusterRestored = "cluster.restored",
     ClusterTransferRequested = "cluster.transfer_requested",
     ClusterBackupRequested = "cluster.backup_requested",
-    MemberPromotionRequested = "member.promotion_requested",
     ClusterTimeCorrected = "cluster.time_corrected",
     /// The prefix was reserved, or its holders changed.
     LeasePrefixSet = "lease.prefix_set",

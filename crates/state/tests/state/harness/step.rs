@@ -725,11 +725,10 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             (Operation::EnrolAgent { join, token }, true)
         }
         "asked" => {
-            let asked = match (step.raw("transfer"), step.raw("promote")) {
-                (Some("any"), None) => AuditedRequest::Transfer(None),
-                (Some(to), None) => AuditedRequest::Transfer(Some(NodeId(number(to)))),
-                (None, Some(id)) => AuditedRequest::Promote(NodeId(number(id))),
-                _ => AuditedRequest::Backup,
+            let asked = match step.raw("transfer") {
+                Some("any") => AuditedRequest::Transfer(None),
+                Some(to) => AuditedRequest::Transfer(Some(NodeId(number(to)))),
+                None => AuditedRequest::Backup,
             };
             (Operation::AuditedRequest(asked), false)
         }
