@@ -286,7 +286,7 @@ def speed(system, listener, scale):
 
     saved = regent("home", "snapshot", "work", "first")
     assert len(list(cluster.folder.glob("home-store*/*/snapshots"))) == 2, "the save is not in two stores"
-    restored = regent("home", "copy", "work@first", "copy")
+    restored = regent("home", "clone", "work@first", "copy")
     restored += regent("session", "create", "bench", "--home", "copy", "--wait")
     accept(listener, True)
     fetched = regent("home", "cp", "work@first:7/7", cluster.folder / "fetched")

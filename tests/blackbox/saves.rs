@@ -101,7 +101,7 @@ pub(crate) async fn files_follow(dev: &mut Dev, agents: [usize; 2]) {
 
     run(dev, "home snapshot work first");
     shell(dev, "s", "echo two > file");
-    run(dev, "home copy work fork");
+    run(dev, "home clone work fork");
     let (code, _, told) = dev.cli(&["home", "revert", "work", "first"]);
     assert!(code == 0 && told.contains("in snapshot before-revert-"), "{told}");
     runs_on(dev, "s", &first).await;

@@ -178,7 +178,7 @@ check_saves() {
   inside "regent session create demo --name original --home original --wait
     regent session exec original -- sh -c 'echo hello > note'
     regent home snapshot original first
-    regent home copy original@first copy
+    regent home clone original@first copy
     regent session create demo --name copy --home copy --wait"
   equal "$(inside 'regent session exec copy -- cat note')" hello
 }

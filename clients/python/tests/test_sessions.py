@@ -351,7 +351,7 @@ def test_snapshots_keep_earlier_files(client: Client, tmp_path: Path) -> None:
         client.homes.snapshot("draft", "first", progress=steps.append)
         assert steps[0].startswith("saving")
         session.write_file("f", b"second")
-        client.homes.copy("draft", "fork")
+        client.homes.clone("draft", "fork")
         client.homes.revert("draft", "first")
         session.wait()
         assert session.read_file("f") == b"one"

@@ -83,7 +83,7 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
   }
   if (copying) {
     const copy = ({ name }: Record<string, string>) =>
-      send('POST', homePath(home, '/copy'), { name, snapshot: copying });
+      send('POST', homePath(home, '/clone'), { name, snapshot: copying });
     return (
       <FormDialog title={`Copy ${home.name}@${copying}`} action="Copy home" submit={copy} onClose={onClose}>
         <Field label="Name of the new home" name="name" required />

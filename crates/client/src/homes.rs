@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use regent_types::home::{
-    AssignHome, CopyHome, Home, HomeHistory, HomeKey, HomeList, RevertHome, SaveHome, SavedFolder, Snapshot,
+    AssignHome, CloneHome, Home, HomeHistory, HomeKey, HomeList, RevertHome, SaveHome, SavedFolder, Snapshot,
     UndeleteHome,
 };
 use regent_types::{AgentId, HomeName, SnapshotName, UserName};
@@ -165,16 +165,16 @@ impl Client {
     ///
     /// # Errors
     /// `snapshot_not_found`; `already_exists` or `quota_exceeded` for the new home.
-    pub async fn copy_home(
+    pub async fn clone_home(
         &self,
         name: &HomeName,
         user: Option<&UserName>,
-        copy: &CopyHome,
+        clone: &CloneHome,
     ) -> Result<Home, Error> {
         self.fetch(
-            ApiRequest::post(["homes", name.as_str(), "copy"])
+            ApiRequest::post(["homes", name.as_str(), "clone"])
                 .query(owner(user))
-                .body(copy),
+                .body(clone),
         )
         .await
     }

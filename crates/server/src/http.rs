@@ -95,7 +95,7 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(homes::assign))
         .routes(routes!(snapshots::save_home))
         .routes(routes!(snapshots::revert_home))
-        .routes(routes!(snapshots::copy_home))
+        .routes(routes!(snapshots::clone_home))
         .routes(routes!(snapshots::delete_snapshot))
         .routes(routes!(snapshots::dismiss_notices))
         .routes(routes!(saved_files::home_history))

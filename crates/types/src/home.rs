@@ -147,11 +147,11 @@ pub struct RevertHome {
     pub snapshot: SnapshotName,
 }
 
-/// Body of `POST /homes/{name}/copy`.
+/// Body of `POST /homes/{name}/clone`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-pub struct CopyHome {
+pub struct CloneHome {
     /// Name of the new home.
     pub name: HomeName,
     /// Snapshot to copy [default: the save of `savedAt`].

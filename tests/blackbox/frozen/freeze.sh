@@ -163,7 +163,7 @@ write POST templates '{"metadata": {"name": "saved"},
 session saved 'template: "saved", home: "work", parameters: {SIZE: "large"}, placement: {labels: {disk: "own"}}' '.state == "running"'
 write POST 'homes/work/save?user=alice' '{"snapshot": "first"}'
 await 'homes/work?user=alice' '.snapshots | length == 1'
-write POST 'homes/work/copy?user=alice' '{"name": "copy", "snapshot": "first"}'
+write POST 'homes/work/clone?user=alice' '{"name": "copy", "snapshot": "first"}'
 session emptied 'template: "saved", user: "carol", placement: {labels: {disk: "own"}}' '.state == "running"'
 write POST sessions/emptied/restart '{"emptyHome": true}'
 await sessions/emptied '.state == "running" and .generation == 2'

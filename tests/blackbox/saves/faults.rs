@@ -200,7 +200,7 @@ async fn copy_fails_if_the_machine_is_lost_before_its_save() {
     // The agent's next job waits for this pipe.
     on_host(&dev, "set agent-dev/saves/*.json; rm $1; mkfifo $1");
     let error = std::thread::scope(|scope| {
-        let copy = scope.spawn(|| dev.cli_error(&["home", "copy", "work", "fork"]));
+        let copy = scope.spawn(|| dev.cli_error(&["home", "clone", "work", "fork"]));
         let asked = wait_for(&dev, "homes/work", |home| home["saving"] == true);
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(asked));
         send(dev.file.agents[0].pid, Signal::KILL);
@@ -216,7 +216,7 @@ async fn copy_fails_if_the_machine_is_lost_before_its_save() {
 async fn copy_does_not_show_the_key_of_its_source() {
     let dev = start(json!({})).await;
     create(&dev);
-    run(&dev, "home copy work gift");
+    run(&dev, "home clone work gift");
     assert!(
         dev.cli(&["home", "key", "gift"])
             .2

@@ -190,7 +190,7 @@ async fn lost_access_to_the_agent_ends_all_reads() {
         anna.get(&format!("homes/work/{read}")).await.is(403);
     }
     // On another agent, she could read the files again.
-    anna.post("homes/work/copy", json!({ "name": "other" }))
+    anna.post("homes/work/clone", json!({ "name": "other" }))
         .await
         .is(403);
     anna.post("sessions/s/restart", json!({})).await.is(409);

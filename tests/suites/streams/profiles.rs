@@ -34,7 +34,7 @@ async fn chromium_opens_its_profile_after_a_kill_and_a_copy() {
 
         start("first", "work");
         run(&dev, "home snapshot work running");
-        run(&dev, "home copy work@running fork");
+        run(&dev, "home clone work@running fork");
         assert_eq!(start("copy", "fork"), "first\ncopy\n");
 
         // The session ends with Chromium, so the exit code of this command is not reliable.

@@ -324,7 +324,7 @@ class Homes(_Wrapper[AsyncHomes]):
     undelete = _call(AsyncHomes.undelete)
     snapshot = _call(AsyncHomes.snapshot)
     revert = _call(AsyncHomes.revert)
-    copy = _call(AsyncHomes.copy)
+    clone = _call(AsyncHomes.clone)
     export = _call(AsyncHomes.export)
     history = _call(AsyncHomes.history)
     list_files = _call(AsyncHomes.list_files)

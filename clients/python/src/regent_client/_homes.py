@@ -54,7 +54,7 @@ class AsyncHomes:
     ) -> HomeRecord:
         """Saves a home now, and keeps that save if it has a name. Raises `SaveFailed` if it was not committed.
 
-        Warns if the save lacks files, or if `copy` and `export` would use an earlier one because of `restoreExact`.
+        Warns if the save lacks files, or if `clone` and `export` would use an earlier one because of `restoreExact`.
         """
         asked = await self._transport.call("POST", route("homes", name, "save", user=user), {"snapshot": snapshot})
         home = await self._finish(asked, progress, lambda home: home["saving"])
@@ -77,12 +77,12 @@ class AsyncHomes:
         home = await self._transport.call("POST", route("homes", name, "revert", user=user), {"snapshot": snapshot})
         return await self._finish(home, progress, lambda home: home["transfer"] or home["saveError"])
 
-    async def copy(self, name: str, new: str, *, snapshot: str | None = None, user: str | None = None) -> HomeRecord:
+    async def clone(self, name: str, new: str, *, snapshot: str | None = None, user: str | None = None) -> HomeRecord:
         """Creates the home `new` from a snapshot, or else from a new save."""
         if snapshot is None:
             await self.snapshot(name, None, user=user)
         body = {"name": new, "snapshot": snapshot}
-        return cast(HomeRecord, await self._transport.call("POST", route("homes", name, "copy", user=user), body))
+        return cast(HomeRecord, await self._transport.call("POST", route("homes", name, "clone", user=user), body))
 
     async def export(self, name: str, local: StrPath, *, snapshot: str | None = None, user: str | None = None) -> None:
         """Writes a snapshot, or else a new save, to a tar file. The file gets its name when it is complete."""

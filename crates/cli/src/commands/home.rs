@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use clap::Subcommand;
 use futures::TryStreamExt as _;
 use regent_client::{Client, SavePart};
-use regent_types::home::{AssignHome, CopyHome, Home, HomeState};
+use regent_types::home::{AssignHome, CloneHome, Home, HomeState};
 use regent_types::{AgentId, Code, HomeName, IdError, Memory, SnapshotName, UserName};
 
 use crate::output::{self, Format, or_dash};
@@ -82,7 +82,7 @@ pub(crate) enum Command {
         snapshot: SnapshotName,
     },
     /// Create a home from the files of another one, or from its snapshot.
-    Copy {
+    Clone {
         #[command(flatten)]
         source: SaveArgs,
         /// Name of the new home.
@@ -207,11 +207,11 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             }
             home
         }
-        Command::Copy { source, new } => {
+        Command::Clone { source, new } => {
             save_first(client, &source).await?;
             let (name, snapshot) = source.save;
             client
-                .copy_home(&name, source.user.as_ref(), &CopyHome { name: new, snapshot })
+                .clone_home(&name, source.user.as_ref(), &CloneHome { name: new, snapshot })
                 .await?
         }
         Command::History(home) => return history::list_saves(client, &home, format).await,

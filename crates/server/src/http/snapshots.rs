@@ -77,19 +77,19 @@ pub(super) async fn revert_home(
     .await
 }
 
-/// Copy a home
+/// Clone a home
 ///
 /// Creates a persistent home of the same user and template from a save. A session can be created in it immediately.
-#[utoipa::path(post, path = "/api/v1/homes/{name}/copy", tag = "homes", operation_id = "copyHome",
-    request_body = api::CopyHome,
+#[utoipa::path(post, path = "/api/v1/homes/{name}/clone", tag = "homes", operation_id = "cloneHome",
+    request_body = api::CloneHome,
     params(("name" = HomeName, Path, description = "Name of the home"), Owner),
     responses((status = 201, description = "The new home", body = api::Home), WriteProblems))]
-pub(super) async fn copy_home(
+pub(super) async fn clone_home(
     Name(name): Name<HomeName>,
     Query(owner): Query<Owner>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let api::CopyHome { name: new, snapshot } = request.json()?;
+    let api::CloneHome { name: new, snapshot } = request.json()?;
     respond(
         &request,
         owner,

@@ -131,7 +131,7 @@ POST /homes/none/undelete?user=$user | | | 404
 POST /homes/none/assign?user=$user | | {"user":"$user"} | 404
 POST /homes/none/save?user=$user | | | 404
 POST /homes/none/revert?user=$user | | {"snapshot":"a"} | 404
-POST /homes/none/copy?user=$user | | {"name":"a"} | 404
+POST /homes/none/clone?user=$user | | {"name":"a"} | 404
 DELETE /homes/none/notices?user=$user | | | 404
 DELETE /homes/none/snapshots?user=$user&snapshot=a | | | 404
 GET /homes/none/history?user=$user | | | 404

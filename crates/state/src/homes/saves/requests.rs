@@ -153,7 +153,7 @@ pub(crate) fn check_revert(state: &State, home: &SavedHome, name: &SnapshotName)
         if saves.history.latest.as_ref().is_some_and(|save| save.is_partial) {
             return Err(Rejection::WrongState(format!(
                 "a revert would destroy files that cannot be saved: {}. Delete them or make them readable, and run `regent home \
-                 snapshot`; or get the earlier files with `regent home copy`",
+                 snapshot`; or get the earlier files with `regent home clone`",
                 saves.history.skipped
             )));
         }
