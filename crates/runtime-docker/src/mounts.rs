@@ -1,16 +1,15 @@
 //! Volumes and bind mounts of a session's container, and the checks that protect the host from them.
 //!
-//! A template can bind only folders that the agent's configuration allows, and never a socket of a container engine:
+//! A template can bind only the shared folders of the agent, and never a socket of a container engine:
 //! access to it gives full control of the host.
 
 use std::collections::HashMap;
 use std::os::unix::fs::FileTypeExt as _;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Component, Path};
 
 use bollard::models::{Mount, MountBindOptions, MountType, MountVolumeOptions};
 use regent_runtime::folders::check_mount_paths;
 use regent_runtime::{SessionRef, StartSpec};
-use regent_types::template::ManifestMount;
 
 use crate::names::RELAY_FOLDER;
 use crate::names::{Scope, VolumePurpose};
@@ -55,33 +54,22 @@ pub(crate) fn mounts(
     )?];
     let mut volumes = Vec::new();
     for requested in spec.container.other_mounts() {
-        if let Some(host) = &requested.host_path {
-            let folder = resolve_bind(options, engine_socket, host, requested)?;
-            mounts.push(mount(
-                MountType::BIND,
-                &folder,
-                &requested.mount_path,
-                requested.read_only,
-                &files,
-            )?);
-        } else {
-            // The prefix avoids collisions with Regent's own volumes, such as `spec` and `asleep-1`.
-            let name = scope.volume(&spec.session, spec.start_id, &format!("v-{}", requested.name));
-            mounts.push(mount(
-                MountType::VOLUME,
-                &name,
-                &requested.mount_path,
-                requested.read_only,
-                &files,
-            )?);
-            volumes.push((name, files.clone()));
-        }
+        // The prefix avoids collisions with Regent's own volumes, such as `spec` and `asleep-1`.
+        let name = scope.volume(&spec.session, spec.start_id, &format!("v-{}", requested.name));
+        mounts.push(mount(
+            MountType::VOLUME,
+            &name,
+            &requested.mount_path,
+            requested.read_only,
+            &files,
+        )?);
+        volumes.push((name, files.clone()));
     }
 
     let targets = mounts.iter().filter_map(|mount| mount.target.as_deref());
     check_mount_paths(&spec.folders, targets.map(Path::new))?;
     for folder in &spec.folders {
-        reject_sockets(Path::new(&folder.source), engine_socket, &folder.source)?;
+        reject_sockets(Path::new(&folder.source), engine_socket)?;
         mounts.push(mount(
             MountType::BIND,
             &folder.source,
@@ -138,37 +126,8 @@ fn is_normalized(path: &Path) -> bool {
             .any(|part| matches!(part, Component::ParentDir | Component::CurDir))
 }
 
-/// Checks a bind mount and returns the host folder with symbolic links resolved. Rejects folders that the agent itself
-/// cannot read, because it cannot resolve their links.
-fn resolve_bind(
-    options: &DockerOptions,
-    engine_socket: Option<&Path>,
-    host: &str,
-    requested: &ManifestMount,
-) -> Result<String, String> {
-    let path = Path::new(host);
-    let not_allowed = || {
-        format!(
-            "the template mounts host folder {host:?} at {}, which this agent does not allow (docker-allow-bind)",
-            requested.mount_path
-        )
-    };
-    if !is_normalized(path) {
-        return Err(not_allowed());
-    }
-    let real = path
-        .canonicalize()
-        .map_err(|error| format!("{}: cannot resolve the folder: {error}", not_allowed()))?;
-    let contains = |folder: &PathBuf| folder.canonicalize().is_ok_and(|folder| real.starts_with(folder));
-    if !options.allowed_binds.iter().any(contains) {
-        return Err(not_allowed());
-    }
-    reject_sockets(&real, engine_socket, host)?;
-    real.into_os_string().into_string().map_err(|_| not_allowed())
-}
-
-/// Rejects a folder that gives access to an engine. `real` is the path `host` with its links resolved.
-fn reject_sockets(real: &Path, engine_socket: Option<&Path>, host: &str) -> Result<(), String> {
+/// Rejects a folder that gives access to an engine. The agent has resolved the links in its path.
+fn reject_sockets(real: &Path, engine_socket: Option<&Path>) -> Result<(), String> {
     let sockets = ENGINE_SOCKETS.iter().map(Path::new).chain(engine_socket);
     let overlaps = |socket: &Path| {
         let target = socket.canonicalize();
@@ -180,7 +139,8 @@ fn reject_sockets(real: &Path, engine_socket: Option<&Path>, host: &str) -> Resu
     let is_socket = real.metadata().is_ok_and(|found| found.file_type().is_socket());
     if is_socket || sockets.into_iter().any(overlaps) {
         return Err(format!(
-            "host folder {host:?} cannot be mounted: it is or contains a socket of the container engine"
+            "the folder {} cannot be mounted: it is or contains a socket of the container engine",
+            real.display()
         ));
     }
     Ok(())

@@ -38,8 +38,6 @@ pub struct DockerOptions {
     pub connection_limit: ConnectionLimit,
     /// Mount path of the home folder if the template sets none.
     pub home_path: String,
-    /// Host folders that templates may mount, including their subfolders.
-    pub allowed_binds: Vec<PathBuf>,
     /// Capabilities that templates may request.
     pub allowed_capabilities: Vec<String>,
     /// Container runtimes that templates may request.
@@ -79,7 +77,6 @@ impl DockerOptions {
             pids_limit: 512,
             connection_limit: ConnectionLimit::default(),
             home_path: "/config".to_owned(),
-            allowed_binds: Vec::new(),
             allowed_capabilities: Vec::new(),
             allowed_runtimes: Vec::new(),
             gpus: Vec::new(),

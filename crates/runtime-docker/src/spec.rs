@@ -498,30 +498,19 @@ mod tests {
     }
 
     #[test]
-    fn bind_outside_allowed_folders_or_of_a_socket_is_rejected() {
+    fn folder_with_the_socket_of_an_engine_is_rejected() {
         let base = tempfile::tempdir().unwrap();
-        let allowed = base.path().join("allowed");
-        std::fs::create_dir_all(allowed.join("data")).unwrap();
-        std::os::unix::fs::symlink("/etc", allowed.join("link")).unwrap();
-        let _socket = std::os::unix::net::UnixListener::bind(allowed.join("socket")).unwrap();
-        let options = DockerOptions {
-            allowed_binds: vec![allowed.clone(), "/run".into()],
-            ..options()
-        };
-        let asking = |host: &str| {
-            let mounts = vec![ManifestMount {
+        let _socket = std::os::unix::net::UnixListener::bind(base.path().join("socket")).unwrap();
+        let asking = |source: &str| {
+            let folders = vec![regent_runtime::FolderMount {
                 name: "data".to_owned(),
+                source: source.to_owned(),
                 mount_path: "/data".to_owned(),
-                read_only: true,
-                host_path: Some(host.to_owned()),
+                is_writable: false,
             }];
-            let container = ContainerSpec {
-                mounts,
-                ..ContainerSpec::default()
-            };
-            planned(&options, &StartSpec { container, ..spec() })
+            planned(&options(), &StartSpec { folders, ..spec() })
         };
-        let inside = |name: &str| allowed.join(name).to_str().unwrap().to_owned();
+        let inside = |name: &str| base.path().join(name).to_str().unwrap().to_owned();
         let plan = asking(&inside("data")).unwrap();
         let mounts = plan.container.host_config.unwrap().mounts.unwrap();
         assert_eq!(
@@ -529,18 +518,6 @@ mod tests {
             (Some(MountType::BIND), Some(true))
         );
         assert_eq!(mounts[1].bind_options.as_ref().unwrap().non_recursive, Some(true));
-        let beside = format!("{}-beside", allowed.display());
-        for bad in [
-            "/etc",
-            "allowed",
-            &inside("../x"),
-            &inside("link"),
-            &beside,
-            &inside("none"),
-        ] {
-            let refused = asking(bad).unwrap_err();
-            assert!(refused.contains("docker-allow-bind"), "{bad}: {refused}");
-        }
         for socket in ["/run", &inside("socket")] {
             let refused = asking(socket).unwrap_err();
             assert!(refused.contains("socket"), "{socket}: {refused}");
@@ -554,7 +531,6 @@ mod tests {
                 name: (*name).to_owned(),
                 mount_path: (*at).to_owned(),
                 read_only: false,
-                host_path: None,
             };
             let container = ContainerSpec {
                 mounts: places.iter().map(mount).collect(),

@@ -208,11 +208,6 @@ fn volumes(options: &KubernetesOptions, spec: &StartSpec) -> Result<(Vec<Value>,
         return Err("the template mounts the home folder more than once".to_owned());
     }
     for mount in spec.container.other_mounts() {
-        if let Some(path) = &mount.host_path {
-            return Err(format!(
-                "the template mounts host folder {path:?}; on Kubernetes, add a hostPath volume to podTemplate instead"
-            ));
-        }
         if !paths.insert(&mount.mount_path) {
             return Err(format!(
                 "the template mounts two volumes at {:?}",
@@ -286,12 +281,11 @@ mod tests {
     }
 
     #[test]
-    fn host_paths_and_duplicate_mounts_are_rejected() {
+    fn duplicate_mounts_are_rejected() {
         let mount = |name: &str, path: &str| ManifestMount {
             name: name.to_owned(),
             mount_path: path.to_owned(),
             read_only: false,
-            host_path: None,
         };
         let mut spec = spec();
         spec.container.mounts = vec![mount("user-home", "/home/user"), mount("Shared Cache", "/cache")];
@@ -306,8 +300,6 @@ mod tests {
         assert_eq!(paths, ["/home/user", "/cache", "/tmp", "/dev/shm"]);
         let shm = json!({ "medium": "Memory", "sizeLimit": "67108864" });
         assert_eq!(pod_of(&spec).unwrap()["volumes"][3]["emptyDir"], shm);
-        spec.container.mounts[1].host_path = Some("/etc".to_owned());
-        assert!(pod_of(&spec).unwrap_err().contains("/etc"));
         spec.container.mounts[1] = mount("twice", "/home/user");
         pod_of(&spec).unwrap_err();
         spec.container.mounts[1] = mount("home", "/second");

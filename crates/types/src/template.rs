@@ -371,15 +371,12 @@ pub struct ManifestMount {
     /// Mount the volume read-only.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub read_only: bool,
-    /// Docker only: directory of the host to mount instead of a volume. The configuration of the agent must allow it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub host_path: Option<String>,
 }
 
 impl ManifestMount {
     /// Returns whether this is the home folder. StreamSpace's templates name it `user-home`.
     pub fn is_home(&self) -> bool {
-        self.host_path.is_none() && matches!(self.name.as_str(), "home" | "user-home")
+        matches!(self.name.as_str(), "home" | "user-home")
     }
 }
 

@@ -62,17 +62,20 @@ async fn container_moves_only_after_it_has_ended() {
     let engine = Engine::start();
     let mut dev = Dev::start_with(&[&["--nodes", "1"], timeouts::SHORT].concat());
     let (client, copies) = (dev.client(), Copies::record(&dev.path().join("copies")));
-    let mount = json!({ "name": "copies", "hostPath": copies.folder(), "mountPath": copies.folder() });
-    let spec =
-        json!({ "baseImage": "regent-test:1", "command": copies.command("sh"), "volumeMounts": [mount] });
+    let folder = json!({ "name": "copies", "mountPath": "/copies" });
+    let command = json!(copies.command("sh"))
+        .to_string()
+        .replace(copies.folder(), "/copies");
+    let command: serde_json::Value = serde_json::from_str(&command).unwrap();
+    let spec = json!({ "baseImage": "regent-test:1", "command": command, "folders": [folder] });
     apply_template(&client, spec).await;
     let docker = [
         "--runtime",
         "docker",
         "--docker-host",
         &engine.host,
-        "--docker-allow-bind",
-        copies.folder(),
+        "--folder",
+        &format!("copies={}", copies.folder()),
     ];
     let flags = [SHORT, &docker].concat();
     let first = dev.add_agent("first", &flags).await;
@@ -87,7 +90,7 @@ async fn container_moves_only_after_it_has_ended() {
     let spare = dev.agent_online(&dev.file.agents[spare].id).await.agent_id;
     dev.kill_agent(first);
     // Only the kernel's timer is left to end the container.
-    for watchdog in regent_harness::processes_mentioning(&format!("\0{}/program\0", copies.folder())) {
+    for watchdog in regent_harness::processes_mentioning("\0/copies/program\0") {
         let words = crate::process::command_line(watchdog);
         if words.contains(" guard ") && !words.contains("docker-init") {
             send(watchdog, Signal::STOP);

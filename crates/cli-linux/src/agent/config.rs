@@ -286,16 +286,6 @@ pub(crate) struct AgentConfig {
     #[arg(long, value_name = "PATH", help_heading = "Docker runtime")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) docker_home_path: Option<String>,
-    /// Host directory that templates may mount; repeatable [default: none].
-    ///
-    /// Its subdirectories are allowed too.
-    #[arg(
-        long = "docker-allow-bind",
-        value_name = "DIR",
-        help_heading = "Docker runtime"
-    )]
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) docker_allow_bind: Vec<PathBuf>,
     /// Linux capability that templates may request, or `start-as-root` for those of `security.startAsRoot`; repeatable
     /// [default: none].
     #[arg(
@@ -426,7 +416,6 @@ impl Settings for AgentConfig {
         "labels",
         "folders",
         "process-share",
-        "docker-allow-bind",
         "docker-allow-capability",
         "docker-allow-runtime",
         "docker-gpu",

@@ -68,7 +68,7 @@ fn other_paths(config: &AgentConfig) -> Vec<PathBuf> {
         &config.file_with_token,
         &config.docker_registry_config,
     ];
-    let paths = own.into_iter().flatten().chain(&config.docker_allow_bind);
+    let paths = own.into_iter().flatten();
     paths.filter_map(|path| without_links(path)).collect()
 }
 

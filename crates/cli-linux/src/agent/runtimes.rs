@@ -171,17 +171,6 @@ pub(crate) mod docker {
             ))
             .into());
         }
-        if let Some(relative) = config
-            .docker_allow_bind
-            .iter()
-            .find(|folder| !folder.is_absolute())
-        {
-            return Err(UsageError(format!(
-                "docker-allow-bind {} must be an absolute path",
-                relative.display()
-            ))
-            .into());
-        }
         if let Some(home) = config
             .docker_home_path
             .as_ref()
@@ -213,7 +202,6 @@ pub(crate) mod docker {
                 .docker_home_path
                 .clone()
                 .unwrap_or(defaults.home_path.clone()),
-            allowed_binds: config.docker_allow_bind.clone(),
             allowed_capabilities: config.docker_allow_capability.clone(),
             allowed_runtimes: config.docker_allow_runtime.clone(),
             gpus: config.docker_gpu.clone(),

@@ -65,7 +65,6 @@ async fn wake_refuses_a_redirected_home() {
         name: "home".to_owned(),
         mount_path: "/users/me".to_owned(),
         read_only: false,
-        host_path: None,
     }];
     runtime.start(&spec).await.unwrap();
     let redirect = "mv /users /old; mkdir /users; ln -s /proc/thread-self/../../root/.regent /users/me";

@@ -9,10 +9,9 @@ use regent_harness::eventually;
 use regent_runtime::{
     ContainerSpec, Exit, HibernateMode, ObservedState, Runtime as _, RuntimeError, RuntimeEvent, StartSpec,
 };
-use regent_runtime_docker::DockerOptions;
 use regent_types::template::{ManifestMount, ManifestSecurity};
 
-use crate::agent::{SLEEP, TestAgent, next, next_exit, page, spec, stop, with_port, write};
+use crate::agent::{SLEEP, TestAgent, next, next_exit, page, spec, stop, with_port};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
@@ -294,23 +293,14 @@ async fn start_waits_for_health_check_and_failures_are_reported() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
-async fn only_allowed_host_folders_are_mounted() {
+async fn volumes_are_mounted_and_removed() {
     let engine = &Engine::start();
     let agent = TestAgent::new(engine, "mounts");
-    let shared = agent.data.path().join("shared");
-    std::fs::create_dir(&shared).unwrap();
-    write(&shared, "word", "from the host");
-    let runtime = agent
-        .open_with(DockerOptions {
-            allowed_binds: vec![shared.clone()],
-            ..agent.options()
-        })
-        .await;
-    let mount = |name: &str, at: &str, host: Option<&str>| ManifestMount {
+    let runtime = agent.open_with(agent.options()).await;
+    let mount = |name: &str, at: &str| ManifestMount {
         name: name.to_owned(),
         mount_path: at.to_owned(),
-        read_only: host.is_some(),
-        host_path: host.map(str::to_owned),
+        read_only: false,
     };
     let with = |mounts: Vec<ManifestMount>| StartSpec {
         container: ContainerSpec {
@@ -320,14 +310,10 @@ async fn only_allowed_host_folders_are_mounted() {
         ..spec(
             &agent.id,
             "mounts-1",
-            "cp /shared/word /data/word && cp /data/word /home/me/word && exit 5; exit 1",
+            "echo word > /data/word && cp /data/word /home/me/word && exit 5; exit 1",
         )
     };
-    let allowed = with(vec![
-        mount("user-home", "/home/me", None),
-        mount("data", "/data", None),
-        mount("shared", "/shared", shared.to_str()),
-    ]);
+    let allowed = with(vec![mount("user-home", "/home/me"), mount("data", "/data")]);
     let mut events = runtime.watch();
     runtime.start(&allowed).await.unwrap();
     assert_eq!(
@@ -336,10 +322,10 @@ async fn only_allowed_host_folders_are_mounted() {
     );
     stop(&runtime, &allowed).await;
     let refused = runtime
-        .start(&with(vec![mount("etc", "/etc2", Some("/etc"))]))
+        .start(&with(vec![mount("kernel", "/proc/sys")]))
         .await
         .unwrap_err();
     assert!(matches!(refused, RuntimeError::InvalidSpec { .. }), "{refused}");
-    assert!(refused.to_string().contains("docker-allow-bind"), "{refused}");
+    assert!(refused.to_string().contains("protected"), "{refused}");
     assert_eq!(agent.leftovers("mounts-1"), Vec::<String>::new());
 }

@@ -62,7 +62,6 @@ END",
             name: "data".to_owned(),
             mount_path: "/data".to_owned(),
             read_only: false,
-            host_path: None,
         }];
         spec
     });

@@ -403,13 +403,9 @@ async fn volume_other_than_the_home_is_refused() {
         spec.container.mounts = vec![serde_json::from_str(mount).unwrap()];
         spec
     };
-    for mount in [
-        r#"{"name": "cache", "mountPath": "/cache"}"#,
-        r#"{"name": "home", "mountPath": "/config", "hostPath": "/srv"}"#,
-    ] {
-        let error = runtime.start(&with_mount(mount)).await.unwrap_err();
-        assert!(error.to_string().contains("`volumeMounts`"), "{error}");
-    }
+    let cache = with_mount(r#"{"name": "cache", "mountPath": "/cache"}"#);
+    let error = runtime.start(&cache).await.unwrap_err();
+    assert!(error.to_string().contains("`volumeMounts`"), "{error}");
     let home = with_mount(r#"{"name": "user-home", "mountPath": "/config"}"#);
     runtime.start(&home).await.unwrap();
     runtime.stop(&home.session_ref(), Duration::ZERO).await.unwrap();

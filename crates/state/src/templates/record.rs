@@ -203,8 +203,6 @@ pub struct Needs {
     pub pod: bool,
     /// It mounts a volume other than the home.
     pub volume: bool,
-    /// One of its volumes is a `hostPath`.
-    pub host_path: bool,
     /// Its method of hibernation [default: that of the runtime].
     pub sleep: Option<Sleep>,
 }
@@ -222,7 +220,6 @@ impl From<&ManifestSpec> for Needs {
             public_network: spec.network == Some(Network::Public),
             pod: !spec.pod_template.is_empty() || spec.storage_class.is_some(),
             volume: spec.volume_mounts.iter().any(|mount| !mount.is_home()),
-            host_path: spec.volume_mounts.iter().any(|mount| mount.host_path.is_some()),
             sleep: spec.hibernate.map(|mode| match mode {
                 HibernateMode::Pause => Sleep::Paused,
                 HibernateMode::Restart => Sleep::Stopped,

@@ -157,8 +157,6 @@ fn session_never_runs_without_its_volumes_or_network() {
          create s template=t -> cannot enforce `network: restricted`
          template t spec={"volumeMounts":[{"name":"data","mountPath":"/data"}]}
          create s template=t -> need an agent with containers
-         template t spec={"volumeMounts":[{"name":"data","mountPath":"/data","hostPath":"/srv"}]}
-         create s template=t -> needs an agent for Docker
          template t memory=1 spec={"volumeMounts":[{"name":"user-home","mountPath":"/config"}]}
          create s template=t"#,
     );

@@ -27,7 +27,6 @@ pub async fn check_home_users(
         name: "home".to_owned(),
         mount_path: "/users/me".to_owned(),
         read_only: false,
-        host_path: None,
     }];
     let named = StartSpec {
         image: Some(named_image.to_owned()),

@@ -316,6 +316,7 @@ mod tests {
             r#""devices":["/dev/dri"]"#,
             r#""extraVolumes":[]"#,
             r#""storage":[{"hostPath":"/data"}]"#,
+            r#""volumeMounts":[{"name":"a","mountPath":"/a","hostPath":"/srv"}]"#,
             r#""resources":{"limits":{"nvidia.com/gpu":1}}"#,
             r#""defaultResources":{"limits":{"example.org/fpga":1}}"#,
             r#""sizes":[{"name":"a","resources":{"gpus":1}}]"#,

@@ -36,7 +36,6 @@ pub(super) enum Obstacle<'a> {
     Software(&'a str),
     RunsNoSessions,
     NeedsContainer,
-    NeedsDocker,
     NeedsImage,
     NeedsCommand,
     NeedsKubernetes,
@@ -100,7 +99,6 @@ impl fmt::Display for Obstacle<'_> {
             }
             Self::RunsNoSessions => f.write_str("it runs no sessions (its registration has no `capabilities.runs`)"),
             Self::NeedsContainer => f.write_str("`volumeMounts` need an agent with containers; sandboxes take `folders`"),
-            Self::NeedsDocker => f.write_str("`hostPath` needs an agent for Docker; other agents take `folders`"),
             Self::Gpu { max: 0, .. } => f.write_str("it has no GPUs for sessions"),
             Self::Gpu { wanted, free, max } => write!(f, "{wanted} GPUs requested, but only {free} of {max} are free"),
             Self::NeedsImage => f.write_str("it runs container images, but the template has none"),
@@ -181,9 +179,6 @@ pub(super) fn incompatibility(agent: &Agent, needs: Needs) -> Option<Obstacle<'s
     }
     if needs.pod && !agent.runs_pods() {
         return Some(Obstacle::NeedsKubernetes);
-    }
-    if needs.host_path && (isolation != Some(Isolation::Container) || agent.runs_pods()) {
-        return Some(Obstacle::NeedsDocker);
     }
     if needs.volume && isolation != Some(Isolation::Container) {
         return Some(Obstacle::NeedsContainer);
