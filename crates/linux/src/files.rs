@@ -4,6 +4,7 @@
 //! record is a separate file, which is written under a temporary name, synced and renamed. Invariant: after
 //! [`write_synced`] returns, readers find the complete new content, even after a crash.
 
+pub mod ownership;
 pub mod removal;
 
 use std::fs::{self, File, OpenOptions};

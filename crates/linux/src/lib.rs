@@ -2,7 +2,7 @@
 //!
 //! | modules | job |
 //! | --- | --- |
-//! | [`files`] | writes small records durably, and deletes trees that a session has written |
+//! | [`files`] | writes small records durably, and deletes or hands over trees that a session has written |
 //! | [`disk`], [`usage`] | measure disk space, and the CPU and memory of a control group |
 //! | [`firewall`] | filters the packets of a session |
 //! | [`lifeline`] | identifies and watches a process, although its pid can be reused |

@@ -5,16 +5,14 @@
 //! interrupted change. A restore also removes the record, because it brings the owners of its save.
 
 use std::collections::HashMap;
-use std::ffi::OsString;
 use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::time::Duration;
-use std::{env, fs};
 
 use bollard::errors::Error;
 use bollard::models::HostConfig;
 use bollard::query_parameters::{DownloadFromContainerOptions, ListContainersOptionsBuilder};
 use futures::TryStreamExt as _;
+use regent_linux::files::ownership::{Owner, give_tree};
 use regent_runtime::home_user::{CHOWN_CAPABILITIES, HomeUser};
 use regent_runtime::saves::HELPER_MEMORY_BYTES;
 use regent_runtime::{RuntimeError, StartSpec};
@@ -137,11 +135,12 @@ impl Backend {
 }
 
 /// Main function of `regent internal own-volume`.
-pub(crate) fn main(owner: u32) -> io::Result<()> {
+pub(crate) fn main(user: u32) -> io::Result<()> {
+    let owner = Owner { user, group: None };
     // The process ends with the first of these threads. The input ends if the agent cancels the start, or is killed.
     let (finished, outcome) = std::sync::mpsc::sync_channel(1);
     let cancelled = finished.clone();
-    std::thread::spawn(move || finished.send(own_volume(owner)));
+    std::thread::spawn(move || finished.send(give_tree(VOLUME_PATH.as_ref(), owner)));
     std::thread::spawn(move || {
         drop(io::read_to_string(io::stdin()));
         cancelled.send(Err(io::ErrorKind::Interrupted.into()))
@@ -150,45 +149,4 @@ pub(crate) fn main(owner: u32) -> io::Result<()> {
         Ok(()) => write!(io::stdout(), "{DONE}"),
         Err(error) => write!(io::stdout(), "{error}"),
     }
-}
-
-/// Changes the owner of all entries, and follows no link. Moves the working directory, so that any depth needs only short paths.
-fn own_volume(owner: u32) -> io::Result<()> {
-    env::set_current_dir(VOLUME_PATH)?;
-    let mut has_changed = false;
-    // Folders that remain to be visited, for each level down to the working directory.
-    let mut levels = vec![own_entries(owner, &mut has_changed)?];
-    while let Some(folders) = levels.last_mut() {
-        if let Some(folder) = folders.pop() {
-            env::set_current_dir(folder)?;
-            levels.push(own_entries(owner, &mut has_changed)?);
-        } else {
-            env::set_current_dir("..")?;
-            levels.pop();
-        }
-    }
-
-    lchown(VOLUME_PATH, Some(owner), None)?;
-    let top = fs::File::open(VOLUME_PATH)?;
-    if has_changed {
-        rustix::fs::syncfs(&top)?;
-    }
-    top.sync_all()
-}
-
-/// Changes the owner of the entries in the working directory. Returns the folders among them.
-fn own_entries(owner: u32, has_changed: &mut bool) -> io::Result<Vec<OsString>> {
-    let mut folders = Vec::new();
-    for entry in fs::read_dir(".")? {
-        let name = entry?.file_name();
-        let stat = fs::symlink_metadata(&name)?;
-        if stat.uid() != owner {
-            lchown(&name, Some(owner), None)?;
-            *has_changed = true;
-        }
-        if stat.is_dir() {
-            folders.push(name);
-        }
-    }
-    Ok(folders)
 }

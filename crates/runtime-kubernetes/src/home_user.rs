@@ -1,7 +1,8 @@
 //! Plans the init containers that prepare a home for another user than its last one.
 //!
 //! The agent cannot read images. So the claim records the user of the last start if the pod names one, and otherwise the image. Only
-//! a start that differs gets these containers, which run its own image before all others.
+//! a start that differs gets these containers, which run its own image before all others. They use its `find` and `chown`, because
+//! no pod has Regent's program.
 //!
 //! Only root with capabilities can change owners. An agent that allows no such container checks the owners instead.
 

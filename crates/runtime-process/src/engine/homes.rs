@@ -7,9 +7,9 @@ use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use regent_linux::files;
+use regent_linux::files::ownership::{Owner, give_tree};
 use regent_runtime::disk::DiskTarget;
 use regent_runtime::saves::{Access, HelperSpec};
 use regent_runtime::stamps::HomeStamp;
@@ -243,19 +243,20 @@ fn raise_stamp(path: &Path, value: Revision) -> io::Result<()> {
 
 /// Gives a home with all its files to a Unix user. They belong to another one after `home assign`, or if root has written them.
 ///
-/// No program runs in the home, and `chown` follows no link. It changes the home itself last, so an interrupted call is repeated.
+/// No program runs in the home. The home itself changes last, so an interrupted call is repeated.
 pub(super) fn give_to_user(home: &Path, id: u32) -> io::Result<()> {
     if fs::metadata(home)?.uid() == id {
         return Ok(());
     }
-    // Saves a process in the first start.
+    // Saves a sync in the first start.
     if fs::read_dir(home)?.next().is_none() {
         return lchown(home, Some(id), Some(id));
     }
-    let mut chown = Command::new("chown");
-    chown.args(["-hR", &format!("{id}:{id}")]).arg(home.join("."));
-    let output = chown.stdin(Stdio::null()).output()?;
-    let error = String::from_utf8_lossy(&output.stderr);
-    let failed = || io::Error::other(error.lines().next().unwrap_or("chown failed").to_owned());
-    output.status.success().then_some(()).ok_or_else(failed)
+    give_tree(
+        &home.join("."),
+        Owner {
+            user: id,
+            group: Some(id),
+        },
+    )
 }
