@@ -13,17 +13,16 @@ use reqwest::{Client, StatusCode};
 use crate::membership::wait_for_voters;
 use crate::tls::online;
 
+const CONSOLE: &str = "regent.example.org";
 const DOMAIN: &str = "apps.example.org";
 
 #[tokio::test]
 async fn browsers_and_agents_trust_different_cas() {
     let mut cluster = Cluster::new(3);
-    write_public_certificate(&cluster);
-    for node in 0..3 {
-        cluster.start_with(node, &flags(&cluster, node));
-    }
+    cluster.start_all();
     let client = cluster.client();
     wait_for_voters(&client, &[1, 2, 3]).await;
+    set_public_certificate(&cluster);
     let agent = cluster.start_agent(&client).await;
     online(&client, &agent).await;
     let session = client.create_session(&new_session("demo")).await.unwrap();
@@ -50,8 +49,7 @@ async fn browsers_and_agents_trust_different_cas() {
         assert_eq!(opened.status(), StatusCode::OK, "node {node}");
     }
 
-    write_public_certificate(&cluster);
-    cluster.reload_certificates(0);
+    set_public_certificate(&cluster);
     let browser = self::browser(&cluster, &session);
     eventually("the renewed certificate", || async {
         browser.get(page(&cluster, &session, 0)).send().await.ok()
@@ -60,7 +58,7 @@ async fn browsers_and_agents_trust_different_cas() {
 
     // Browsers have no client certificate. They can open sessions nevertheless, but not use the API.
     cluster.stop(2);
-    let mut flags = flags(&cluster, 2);
+    let mut flags = cluster.tls_flags(2);
     flags.push("--tls-require-client-cert".to_owned());
     cluster.start_with(2, &flags);
     let url = page(&cluster, &session, 2);
@@ -83,8 +81,8 @@ async fn browsers_and_agents_trust_different_cas() {
     }
 }
 
-/// Writes a certificate of a new CA that has nothing to do with the cluster.
-fn write_public_certificate(cluster: &Cluster) {
+/// Sets a certificate of a new CA that has nothing to do with the cluster.
+fn set_public_certificate(cluster: &Cluster) {
     let mut ca = CertificateParams::default();
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     ca.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -92,19 +90,18 @@ fn write_public_certificate(cluster: &Cluster) {
     let ca_pem = ca.self_signed(&ca_key).unwrap().pem();
     std::fs::write(cluster.file("public-ca.pem"), ca_pem).unwrap();
     let key = KeyPair::generate().unwrap();
-    let certificate = CertificateParams::new(vec![format!("*.{DOMAIN}")]).unwrap();
+    let certificate = CertificateParams::new(vec![CONSOLE.to_owned(), format!("*.{DOMAIN}")]).unwrap();
     let certificate = certificate.signed_by(&key, &Issuer::new(ca, ca_key)).unwrap();
     std::fs::write(cluster.file("http.pem"), certificate.pem()).unwrap();
     cluster.write_secret("http.key", &key.serialize_pem());
-}
 
-fn flags(cluster: &Cluster, node: usize) -> Vec<String> {
     let file = |name| cluster.file(name).display().to_string();
-    let own = ["--session-domain", DOMAIN, "--http-cert"].map(str::to_owned);
-    let mut flags = cluster.tls_flags(node);
-    flags.extend(own);
-    flags.extend([file("http.pem"), "--http-key".to_owned(), file("http.key")]);
-    flags
+    let console = format!("https://{CONSOLE}:{}", cluster.nodes[0].http);
+    let names = ["--console-url", &console, "--session-domain", DOMAIN];
+    let files = ["--cert", &file("http.pem"), "--key", &file("http.key")];
+    let command = [&["cluster", "browser-access", "set"][..], &names, &files].concat();
+    let set = cluster.cli(&command, &[("REGENT_CA_FILE", &file("ca/ca.pem"))]);
+    assert!(set.status.success(), "{set:?}");
 }
 
 /// Returns a client that trusts only the public CA and finds the session on this machine.

@@ -149,7 +149,7 @@ async fn impersonate(
         file: "impostor".into(),
         hosts: Vec::new(),
     };
-    let credentials = Credentials::issue(issuer, NodeId(1), None).unwrap();
+    let credentials = Credentials::issue(issuer, NodeId(1)).unwrap();
     let acceptor = TlsAcceptor::from(credentials.http(HttpClientAuth::Disabled));
     let body = json!({ "certificate": claimed_ca, "former": [], "isRotating": false }).to_string();
     let response = format!(

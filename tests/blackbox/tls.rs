@@ -332,14 +332,6 @@ fn insecure_server_settings_are_rejected() {
         missing.contains("--tls-require-client-cert requires a certificate"),
         "{missing}"
     );
-    let cert = cert.to_str().unwrap();
-    let missing = error_with(&["--http-cert", cert]);
-    assert!(missing.contains("add --http-key"), "{missing}");
-    let missing = error_with(&["--http-cert", cert, "--http-key", cert]);
-    assert!(
-        missing.contains("--http-cert requires a certificate of this node"),
-        "{missing}"
-    );
     let both = run(cluster.command(0).arg("--plaintext"));
     assert!(
         text(&both.stderr).contains("cannot be used with --tls-cert"),

@@ -49,7 +49,7 @@ pub use http::openapi_json;
 pub use membership::join::{JoinError, Joining};
 pub use options::{
     BackupSchedule, Credentials, DEFAULT_ELECTION_TIMEOUT, DEFAULT_HEARTBEAT, DEFAULT_STALE_AFTER, Files,
-    HttpClientAuth, HttpFiles, Limits, MemoryDisk, Options, SnapshotPolicy, Sockets, has_log,
+    HttpClientAuth, Limits, MemoryDisk, Options, SnapshotPolicy, Sockets, has_log,
 };
 pub use server::{Error, Server};
 pub use session_domain::SessionDomain;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use regent_raft::ELECTION_TIMEOUTS;
 pub use regent_raft::{DEFAULT_ELECTION_TIMEOUT, MemoryDisk, SnapshotPolicy, Sockets, has_log};
-pub use regent_tls::{Credentials, Files, HttpClientAuth, HttpFiles};
+pub use regent_tls::{Credentials, Files, HttpClientAuth};
 use regent_types::NodeId;
 use regent_types::keys::Keyring;
 use regent_types::lease::{MAX_TTL_MS, MIN_TTL_DEV_MS, MIN_TTL_MS};

@@ -25,8 +25,8 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::authority::{Authority, RENEWED_DAYS};
-use crate::files::{self, FileContents, Files, HttpFiles};
-use crate::http_certificate::{BrowserCertificate, BrowserCertificates, HttpCertificate, HttpResolver};
+use crate::files::{self, FileContents, Files};
+use crate::http_certificate::{BrowserCertificate, HttpResolver};
 use crate::names::{DnsNames, Subject};
 use crate::{Error, NotANodeCertificate, PEER_HOST, provider, unix_time};
 
@@ -55,7 +55,7 @@ pub struct Credentials {
     http_clients: HttpClientAuth,
     /// With an issuer, the paths in `files` only appear in messages.
     issuer: Option<Mutex<OwnIssuer>>,
-    browsers: Arc<BrowserCertificates>,
+    browsers: Arc<ArcSwapOption<BrowserCertificate>>,
     current: ArcSwap<LoadedCredentials>,
     reload_error: ArcSwapOption<String>,
     check_requested: Notify,
@@ -130,12 +130,11 @@ impl Credentials {
     }
 
     /// Issues the certificate of `node`.
-    pub fn issue(issuer: OwnIssuer, node: NodeId, http: Option<HttpFiles>) -> Result<Self, Error> {
+    pub fn issue(issuer: OwnIssuer, node: NodeId) -> Result<Self, Error> {
         let files = Files {
             cert: issuer.file.clone(),
             key: issuer.file.clone(),
             ca: issuer.file.clone(),
-            http,
         };
         let mut credentials = Self::new(files, issuer.issue(node)?, node, HttpClientAuth::Disabled)?;
         credentials.issuer = Some(Mutex::new(issuer));
@@ -148,7 +147,7 @@ impl Credentials {
         node: NodeId,
         http_clients: HttpClientAuth,
     ) -> Result<Self, Error> {
-        let browsers = BrowserCertificates::load(files.http.clone())?;
+        let browsers = Arc::default();
         let current = LoadedCredentials::new(&files, contents, node, &browsers)?;
         Ok(Self {
             files,
@@ -183,7 +182,7 @@ impl Credentials {
 
     /// Sets the certificate for browsers that the settings of the cluster contain.
     pub fn set_browser_certificate(&self, certificate: Option<Arc<BrowserCertificate>>) {
-        self.browsers.of_cluster.store(certificate);
+        self.browsers.store(certificate);
     }
 
     /// Returns the configuration of the port for browsers. There, a name of the node also gets the certificate for browsers.
@@ -217,12 +216,6 @@ impl Credentials {
         }
     }
 
-    /// Returns whether the certificate for browsers is valid for this host name, or contains this wildcard. Returns
-    /// `None` if there is no such certificate.
-    pub fn http_certificate_covers(&self, host: &str) -> Option<bool> {
-        self.browsers.of_files.as_ref().map(|http| http.covers(host))
-    }
-
     /// Returns the node that a peer's certificate names. The TLS handshake must have verified the
     /// certificate.
     ///
@@ -240,28 +233,17 @@ impl Credentials {
     /// Returns when the first of the certificates expires, in seconds since 1970.
     pub fn not_after(&self) -> i64 {
         let own = self.current.load().subject.not_after;
-        let of_files = self.browsers.of_files.iter().map(HttpCertificate::not_after);
-        let of_cluster = self
-            .browsers
-            .of_cluster
-            .load_full()
-            .map(|certificate| certificate.not_after());
-        of_files.chain(of_cluster).fold(own, i64::min)
+        let for_browsers = self.browsers.load_full();
+        for_browsers.map_or(own, |certificate| certificate.not_after().min(own))
     }
 
     /// Returns the file of the certificate that expires first, with that time in seconds since 1970, if less than two weeks are left.
     pub fn expiring(&self) -> Option<(&Path, i64)> {
         let current = self.current.load();
-        let mut all = vec![
+        let all = [
             (&*self.files.cert, current.subject.not_after),
             (&*self.files.ca, current.ca_not_after),
         ];
-        all.extend(
-            self.browsers
-                .of_files
-                .iter()
-                .map(|http| (&*http.files().cert, http.not_after())),
-        );
         let first = all.into_iter().min_by_key(|(_, not_after)| *not_after);
         first.filter(|(_, not_after)| not_after - unix_time() < EXPIRY_WARNING_PERIOD.as_secs().cast_signed())
     }
@@ -299,14 +281,6 @@ impl Credentials {
         Ok(())
     }
 
-    /// Loads the files of the certificate for browsers if they changed. Returns whether they did.
-    pub fn reload_http_certificate(&self) -> Result<bool, Error> {
-        self.browsers
-            .of_files
-            .as_ref()
-            .map_or(Ok(false), HttpCertificate::reload)
-    }
-
     /// Requests an immediate check of the files. [`Credentials::follow`] logs the result.
     pub fn reload_now(&self) {
         self.check_requested.notify_one();
@@ -315,31 +289,22 @@ impl Credentials {
     /// Reloads changed files until `stop` is cancelled. Checks regularly and on [`Credentials::reload_now`].
     pub async fn follow(self: Arc<Self>, stop: CancellationToken) {
         let mut own = ReloadLog::new(&self.files.cert);
-        let http = self.browsers.of_files.as_ref();
-        let mut http = http.map(|http| (ReloadLog::new(&http.files().cert), http));
         loop {
             own.warn_before_expiry(self.current.load().subject.not_after);
-            if let Some((log, http)) = &mut http {
-                log.warn_before_expiry(http.not_after());
-            }
             let requested = tokio::select! {
                 () = tokio::time::sleep(FILE_CHECK_INTERVAL) => false,
                 () = self.check_requested.notified() => true,
                 () = stop.cancelled() => return,
             };
             let this = self.clone();
-            let reload = move || (this.reload(), this.reload_http_certificate());
             // An error means that the tokio runtime is shutting down.
-            let Ok((own_result, http_result)) = tokio::task::spawn_blocking(reload).await else {
+            let Ok(result) = tokio::task::spawn_blocking(move || this.reload()).await else {
                 return;
             };
-            let error = own_result.as_ref().and(http_result.as_ref()).err();
+            let error = result.as_ref().err();
             self.reload_error
                 .store(error.map(|error| Arc::new(error.to_string())));
-            own.record(own_result, requested);
-            if let Some((log, _)) = &mut http {
-                log.record(http_result, requested);
-            }
+            own.record(result, requested);
         }
     }
 }
@@ -404,7 +369,7 @@ impl LoadedCredentials {
         files: &Files,
         contents: FileContents,
         node: NodeId,
-        browsers: &Arc<BrowserCertificates>,
+        browsers: &Arc<ArcSwapOption<BrowserCertificate>>,
     ) -> Result<Self, Error> {
         let chain = files::certificates(&files.cert, &contents.cert)?;
         let roots = Arc::new(files::roots(&files.ca, &contents.ca)?);

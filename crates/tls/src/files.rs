@@ -21,17 +21,6 @@ pub struct Files {
     pub key: PathBuf,
     /// CA certificates of the cluster. Contains the old and the new CA during a CA rotation.
     pub ca: PathBuf,
-    /// Second certificate of the HTTP port, for clients that do not trust the cluster's CA.
-    pub http: Option<HttpFiles>,
-}
-
-/// Paths of a certificate for browsers.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HttpFiles {
-    /// Certificate, followed by intermediate certificates.
-    pub cert: PathBuf,
-    /// Private key of the certificate.
-    pub key: PathBuf,
 }
 
 impl Files {
@@ -45,28 +34,12 @@ impl Files {
     }
 }
 
-impl HttpFiles {
-    pub(crate) fn read(&self) -> Result<HttpFileContents, Error> {
-        Ok(HttpFileContents {
-            cert: read(&self.cert)?,
-            key: read_key(&self.key)?,
-        })
-    }
-}
-
 /// Contents of the files, kept to detect changes.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct FileContents {
     pub(crate) cert: Vec<u8>,
     pub(crate) key: Vec<u8>,
     pub(crate) ca: Vec<u8>,
-}
-
-/// Contents of [`HttpFiles`], kept to detect changes.
-#[derive(Clone, PartialEq, Eq)]
-pub(crate) struct HttpFileContents {
-    pub(crate) cert: Vec<u8>,
-    pub(crate) key: Vec<u8>,
 }
 
 /// Reads a PEM file.

@@ -38,7 +38,7 @@ pub use ca_file::{fingerprint, follow_rotation};
 pub use credentials::{Credentials, FILE_CHECK_INTERVAL, HttpClientAuth, OwnIssuer};
 pub use error::{Error, NotANodeCertificate};
 pub use explain::{explain, is_unknown_ca};
-pub use files::{Files, HttpFiles};
+pub use files::Files;
 pub use http_certificate::BrowserCertificate;
 pub use names::{PEER_HOST, is_host, node_host};
 pub use permissions::{foreign_owner, is_secret};

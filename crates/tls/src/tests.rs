@@ -8,6 +8,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
 };
 use regent_types::NodeId;
+use regent_types::keys::CertificateWithKey;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConnection, RootCertStore, ServerConnection};
@@ -46,21 +47,18 @@ impl Ca {
             cert: folder.join("cert.pem"),
             key: folder.join("key.pem"),
             ca: folder.join("ca.pem"),
-            http: None,
         };
         self.issue(&params, &files.cert, &files.key);
         std::fs::write(&files.ca, &self.pem).unwrap();
         files
     }
 
-    /// Writes a certificate for browsers.
-    fn write_http(&self, folder: &Path, params: &CertificateParams) -> HttpFiles {
-        let files = HttpFiles {
-            cert: folder.join("http.pem"),
-            key: folder.join("http.key"),
-        };
-        self.issue(params, &files.cert, &files.key);
-        files
+    fn issue_for_browsers(&self, params: &CertificateParams) -> CertificateWithKey {
+        let pair = KeyPair::generate().unwrap();
+        CertificateWithKey {
+            certificate: params.signed_by(&pair, &self.issuer).unwrap().pem(),
+            key: pair.serialize_pem(),
+        }
     }
 
     fn issue(&self, params: &CertificateParams, cert: &Path, key: &Path) {
@@ -205,10 +203,10 @@ fn requested_host_name_selects_the_certificate() {
         "node1.example.org",
         "10.0.0.1",
     ];
-    let mut files = cluster.write(folder.path(), &names);
+    let credentials = load(&cluster.write(folder.path(), &names), 1).unwrap();
     let names = ["Regent.example.org", "*.example.org", "*.apps.example.org"];
-    files.http = Some(public.write_http(folder.path(), &params(&names)));
-    let credentials = load(&files, 1).unwrap();
+    let certificate = BrowserCertificate::parse(&public.issue_for_browsers(&params(&names))).unwrap();
+    credentials.set_browser_certificate(Some(Arc::new(certificate)));
 
     for host in ["regent.example.org", "other.example.org", "a-1.apps.example.org"] {
         assert!(public.accepts(&credentials, host), "{host}");
@@ -218,86 +216,27 @@ fn requested_host_name_selects_the_certificate() {
         assert!(cluster.accepts(&credentials, host), "{host}");
         assert!(!public.accepts(&credentials, host), "{host}");
     }
-    assert_eq!(
-        credentials.http_certificate_covers("*.apps.example.org"),
-        Some(true)
-    );
-    assert_eq!(credentials.http_certificate_covers("*.example.com"), Some(false));
 }
 
 #[test]
 fn invalid_certificate_for_browsers_is_rejected() {
-    let folder = folder();
     let ca = Ca::new();
-    let mut files = ca.write(folder.path(), &[PEER_HOST, "node-1.regent.internal"]);
-    let mut rejected = |params: &CertificateParams, prepare: fn(&HttpFiles)| {
-        let http = ca.write_http(folder.path(), params);
-        prepare(&http);
-        files.http = Some(http);
-        load(&files, 1).unwrap_err()
-    };
     let valid = params(&["a.example.org"]);
     let mut future = valid.clone();
     future.not_before = rcgen::date_time_ymd(4000, 1, 1);
-    let replace_key = |files: &HttpFiles| {
-        std::fs::write(&files.key, KeyPair::generate().unwrap().serialize_pem()).unwrap();
+    let with_another_key = CertificateWithKey {
+        key: KeyPair::generate().unwrap().serialize_pem(),
+        ..ca.issue_for_browsers(&valid)
     };
-    for (error, words) in [
-        (rejected(&future, |_| {}), "is not valid yet"),
-        (rejected(&params(&["10.0.0.1"]), |_| {}), "contains no DNS name"),
-        (rejected(&valid, replace_key), "cannot be used with the key"),
+    for (certificate, words) in [
+        (ca.issue_for_browsers(&future), "is not valid yet"),
+        (
+            ca.issue_for_browsers(&params(&["10.0.0.1"])),
+            "contains no DNS name",
+        ),
+        (with_another_key, "cannot be used with the key"),
     ] {
-        assert!(error.contains("http.pem") && error.contains(words), "{error}");
+        let error = BrowserCertificate::parse(&certificate).unwrap_err().to_string();
+        assert!(error.contains(words), "{error}");
     }
-}
-
-/// A missed renewal must not keep a node from starting.
-#[test]
-fn expired_certificate_for_browsers_is_used_at_start_only() {
-    let folder = folder();
-    let ca = Ca::new();
-    let mut expired = params(&["a.example.org"]);
-    expired.not_after = rcgen::date_time_ymd(2020, 1, 1);
-    let http = ca.write_http(folder.path(), &expired);
-    let files = Files {
-        http: Some(http),
-        ..ca.write(folder.path(), &[PEER_HOST, "node-1.regent.internal"])
-    };
-    let credentials = load(&files, 1).unwrap();
-    ca.write_http(folder.path(), &expired);
-    let error = credentials.reload_http_certificate().unwrap_err().to_string();
-    assert!(error.contains("has expired"), "{error}");
-    ca.write_http(folder.path(), &params(&["a.example.org"]));
-    assert!(credentials.reload_http_certificate().unwrap());
-}
-
-/// A certificate for browsers that is not renewed must not prevent the renewal of the node's certificate.
-#[test]
-fn certificates_are_renewed_independently() {
-    let folder = folder();
-    let (cluster, public) = (Ca::new(), Ca::new());
-    let names = [PEER_HOST, "node-1.regent.internal", "node1.example.org"];
-    let http = public.write_http(folder.path(), &params(&["a.example.org"]));
-    let files = Files {
-        http: Some(http.clone()),
-        ..cluster.write(folder.path(), &names)
-    };
-    let credentials = load(&files, 1).unwrap();
-
-    std::fs::write(&http.cert, "no certificate").unwrap();
-    let new_cluster = Ca::new();
-    new_cluster.write(folder.path(), &names);
-    assert!(credentials.reload_http_certificate().is_err());
-    assert!(credentials.reload().unwrap());
-    assert!(new_cluster.accepts(&credentials, "node1.example.org"));
-    assert!(public.accepts(&credentials, "a.example.org"));
-
-    std::fs::write(&files.cert, "no certificate").unwrap();
-    let new_public = Ca::new();
-    new_public.write_http(folder.path(), &params(&["b.example.org"]));
-    assert!(credentials.reload().is_err());
-    assert!(credentials.reload_http_certificate().unwrap());
-    assert!(!credentials.reload_http_certificate().unwrap());
-    assert!(new_public.accepts(&credentials, "b.example.org"));
-    assert!(new_cluster.accepts(&credentials, "node1.example.org"));
 }

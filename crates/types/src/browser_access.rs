@@ -35,7 +35,7 @@ pub enum CertificateSource {
     Acme,
     /// The cluster signs it with a CA that is valid only for these names. Each browser has to trust that CA.
     Trial,
-    /// A reverse proxy or `--http-cert` has it.
+    /// A reverse proxy has it.
     External,
 }
 

@@ -19,7 +19,6 @@ fn load(folder: &Path, node: u64) -> Result<Credentials, regent_tls::Error> {
         cert: folder.join("node.pem"),
         key: folder.join("node.key"),
         ca: folder.join("ca.pem"),
-        http: None,
     };
     Credentials::load(files, NodeId(node), HttpClientAuth::Disabled)
 }

@@ -248,19 +248,6 @@ pub(crate) struct ServerConfig {
     #[arg(long, help_heading = "TLS")]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) tls_require_client_cert: bool,
-    /// Certificate for browsers, which do not trust the cluster's CA.
-    ///
-    /// Clients that connect to one of its host names receive it in place of --tls-cert. Include the wildcard of
-    /// --session-domain, such as *.apps.example.org. Renewed files are loaded without a restart.
-    #[arg(long, value_name = "FILE", help_heading = "TLS")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) http_cert: Option<PathBuf>,
-    /// Private key of --http-cert.
-    ///
-    /// Only its owner may access the file.
-    #[arg(long, value_name = "FILE", help_heading = "TLS")]
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) http_key: Option<PathBuf>,
     /// Allow addresses other than loopback without TLS.
     ///
     /// All data, including API tokens, then crosses the network unencrypted.

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use regent_server::{Credentials, Files, HttpClientAuth, HttpFiles, has_log, key_files};
+use regent_server::{Credentials, Files, HttpClientAuth, has_log, key_files};
 use regent_tls::OwnIssuer;
 use regent_types::NodeId;
 use regent_types::keys::Keyring;
@@ -73,7 +73,7 @@ pub(super) fn issue(config: &ServerConfig, node: NodeId) -> anyhow::Result<Arc<C
         file,
         hosts: hosts(config)?,
     };
-    let credentials = Credentials::issue(issuer, node, http_files(config)?);
+    let credentials = Credentials::issue(issuer, node);
     let credentials =
         credentials.context("the node cannot issue its certificate; check the CA, its key and the clock")?;
 
@@ -108,20 +108,12 @@ pub(super) fn hosts(config: &ServerConfig) -> anyhow::Result<Vec<String>> {
 
 /// Loads the certificates from files, or returns `None` if the node may run without TLS.
 pub(crate) fn load(config: &ServerConfig, node: NodeId) -> Result<Option<Arc<Credentials>>, UsageError> {
-    let http = http_files(config)?;
     let files = match (&config.tls_cert, &config.tls_key, &config.tls_ca) {
         (Some(cert), Some(key), Some(ca)) => Files {
             cert: cert.clone(),
             key: key.clone(),
             ca: ca.clone(),
-            http,
         },
-        (None, None, None) if http.is_some() => {
-            return Err(UsageError(
-                "--http-cert requires a certificate of this node: set --tls-cert, --tls-key and --tls-ca"
-                    .to_owned(),
-            ));
-        }
         (None, None, None) => return allow_plaintext(config).map(|()| None),
         (cert, key, ca) => {
             let missing: Vec<&str> = [("--tls-cert", cert), ("--tls-key", key), ("--tls-ca", ca)]
@@ -147,24 +139,6 @@ pub(crate) fn load(config: &ServerConfig, node: NodeId) -> Result<Option<Arc<Cre
     Credentials::load(files, node, clients)
         .map(|credentials| Some(Arc::new(credentials)))
         .map_err(|error| UsageError(error.to_string()))
-}
-
-/// Returns the files of the certificate for browsers.
-fn http_files(config: &ServerConfig) -> Result<Option<HttpFiles>, UsageError> {
-    let missing = match (&config.http_cert, &config.http_key) {
-        (None, None) => return Ok(None),
-        (Some(cert), Some(key)) => {
-            return Ok(Some(HttpFiles {
-                cert: cert.clone(),
-                key: key.clone(),
-            }));
-        }
-        (Some(_), None) => "--http-key",
-        (None, Some(_)) => "--http-cert",
-    };
-    Err(UsageError(format!(
-        "--http-cert and --http-key must be set together: add {missing}"
-    )))
 }
 
 /// Rejects a node without certificates that would send secrets over a network.

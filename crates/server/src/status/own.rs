@@ -22,7 +22,7 @@ pub(super) fn check(app: &AppState) {
     let problems = app.node_problems();
     if let Some(tls) = &app.options().tls {
         problems.set(ProblemCode::CertificateExpiring, expiring_certificate(tls));
-        problems.set(ProblemCode::CertificateUnusable, unusable_certificate(app, tls));
+        problems.set(ProblemCode::CertificateUnusable, unusable_certificate(tls));
     }
     problems.set(ProblemCode::DnsHookMissing, missing_dns_hook(app));
     problems.set(ProblemCode::NodePanicked, recent_panic());
@@ -49,15 +49,11 @@ fn expiring_certificate(tls: &Credentials) -> Option<String> {
     ))
 }
 
-fn unusable_certificate(app: &AppState, tls: &Credentials) -> Option<String> {
-    if let Some(error) = tls.reload_error() {
-        return Some(format!(
-            "it still uses its old certificates, and would not start again: {error}"
-        ));
-    }
-    let name = app.options().session_domain.as_ref()?.wildcard();
-    (!tls.http_certificate_covers(&name)?)
-        .then(|| format!("its certificate for browsers lacks the name {name}"))
+fn unusable_certificate(tls: &Credentials) -> Option<String> {
+    let error = tls.reload_error()?;
+    Some(format!(
+        "it still uses its old certificates, and would not start again: {error}"
+    ))
 }
 
 fn missing_dns_hook(app: &AppState) -> Option<String> {

@@ -24,7 +24,7 @@ fn node(keyring: &Keyring) -> Credentials {
         file: "keyring.json".into(),
         hosts: Vec::new(),
     };
-    Credentials::issue(issuer, NodeId(1), None).unwrap()
+    Credentials::issue(issuer, NodeId(1)).unwrap()
 }
 
 fn public_part(keyring: &Keyring) -> ClusterCa {

@@ -51,7 +51,6 @@ impl Ca {
             cert: file("cert"),
             key: file("key"),
             ca: file("ca"),
-            http: None,
         };
         let cert = params.signed_by(&key, &self.issuer).unwrap();
         std::fs::write(&files.cert, cert.pem()).unwrap();
