@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use regent_client::{Client, Error};
 use regent_harness::{Dev, NodeEntry, eventually, free_address, regent, timeouts};
 use regent_types::auth::CreateToken;
-use regent_types::cluster::{Cluster, Join};
+use regent_types::cluster::Cluster;
 use regent_types::duration::HumanDuration;
+use regent_types::machine::{JoinMachine, JoiningNode};
 use regent_types::{Code, NodeId};
 
 #[tokio::test]
@@ -23,11 +24,16 @@ async fn members_join_with_a_token_and_leave() {
 async fn reject_invalid_join_requests(dev: &Dev) {
     let client = dev.client();
     let token = join_token(&client, "node").await;
-    let join = |id: u64, incarnation: &str| Join {
-        node_id: NodeId(id),
-        incarnation: incarnation.repeat(16),
-        peer: "127.0.0.1:1".to_owned(),
-        http: "http://127.0.0.1:2".to_owned(),
+    let join = |id: u64, incarnation: &str| JoinMachine {
+        name: None,
+        node: Some(JoiningNode {
+            id: Some(NodeId(id)),
+            incarnation: incarnation.repeat(16),
+            peer: "127.0.0.1:1".to_owned(),
+            http: "http://127.0.0.1:2".to_owned(),
+        }),
+        agent_token: None,
+        replaces: None,
     };
     let refused = |answer: Result<_, Error>| match answer {
         Err(Error::Problem(problem)) => (problem.code, problem.detail),
@@ -37,7 +43,7 @@ async fn reject_invalid_join_requests(dev: &Dev) {
     // API tokens are not join tokens, not even those of administrators.
     let stranger = client.with_token("regent-nobody-has-made-this-token").unwrap();
     for not_a_join_token in [&client, &stranger] {
-        let (code, detail) = refused(not_a_join_token.join(&join(4, "aa")).await.map(drop));
+        let (code, detail) = refused(not_a_join_token.join_machine(&join(4, "aa")).await.map(drop));
         assert_eq!(code, Code::Unauthenticated);
         assert!(detail.contains("regent cluster add"), "{detail}");
     }
@@ -46,7 +52,7 @@ async fn reject_invalid_join_requests(dev: &Dev) {
         .with_token(&join_token(&client, "agent:dev-*").await)
         .unwrap();
     assert_eq!(
-        refused(agents.join(&join(4, "aa")).await.map(drop)).0,
+        refused(agents.join_machine(&join(4, "aa")).await.map(drop)).0,
         Code::Forbidden
     );
     // A join token grants no access to the API.
@@ -57,16 +63,14 @@ async fn reject_invalid_join_requests(dev: &Dev) {
     );
 
     // The token admits one node. The same node can repeat its request, others cannot use the token.
-    let admitted = joining.join(&join(4, "aa")).await.unwrap();
+    let admitted = joining.join_machine(&join(4, "aa")).await.unwrap();
+    assert!(joining.join_machine(&join(4, "aa")).await.unwrap() == admitted);
     assert_eq!(
-        joining.join(&join(4, "aa")).await.unwrap().revision,
-        admitted.revision
-    );
-    assert_eq!(
-        refused(joining.join(&join(5, "bb")).await.map(drop)).0,
+        refused(joining.join_machine(&join(5, "bb")).await.map(drop)).0,
         Code::Unauthenticated
     );
-    let (code, detail) = refused(joining.join(&join(4, "bb")).await.map(drop));
+    let another = client.with_token(&join_token(&client, "node").await).unwrap();
+    let (code, detail) = refused(another.join_machine(&join(4, "bb")).await.map(drop));
     assert_eq!(code, Code::WrongState);
     assert!(detail.contains("never used"), "{detail}");
 

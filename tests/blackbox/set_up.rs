@@ -12,7 +12,6 @@ use regent_client::{Client, Trust};
 use regent_harness::tls::{Cluster, run, text};
 use regent_harness::{eventually, eventually_matches, lifeline, regent_command, timeouts, until};
 use regent_tls::{Authority, CA_DAYS, Credentials, HttpClientAuth, OwnIssuer};
-use regent_types::cluster::Join;
 use regent_types::keys::Keyring;
 use regent_types::machine::{JoinMachine, JoiningNode};
 use regent_types::{Code, NodeId};
@@ -63,7 +62,7 @@ async fn only_a_valid_token_for_a_node_gets_the_keys() {
     let machines = Machines::init().await;
     // The agent asks for the name of a machine with a node.
     let agent = JoinMachine {
-        name: "m0".parse().unwrap(),
+        name: Some("m0".parse().unwrap()),
         node: None,
         agent_token: Some("a".repeat(32)),
         replaces: None,
@@ -80,25 +79,18 @@ async fn only_a_valid_token_for_a_node_gets_the_keys() {
     assert_eq!(fs::read_dir(machines.cluster.file("m1")).unwrap().count(), 0);
 
     let client = machines.client_with_secret_of(&machines.as_root(0, "cluster add --agent"));
-    let member = Join {
-        node_id: NodeId(2),
+    let mut with_node = agent.clone();
+    with_node.node = Some(JoiningNode {
+        id: None,
         incarnation: "1".repeat(32),
         peer: format!("127.0.0.1:{}", machines.cluster.nodes[1].peer),
         http: machines.cluster.url(1),
-    };
-    let refused = client.join(&member).await.map(drop).unwrap_err();
-    assert_eq!(refused.code(), Some(Code::Forbidden));
-    let mut with_node = agent.clone();
-    with_node.node = Some(JoiningNode {
-        incarnation: member.incarnation,
-        peer: member.peer,
-        http: member.http,
     });
     let refused = client.join_machine(&with_node).await.map(drop).unwrap_err();
     assert_eq!(refused.code(), Some(Code::Forbidden));
 
     let joined = client.join_machine(&agent).await.unwrap();
-    assert_eq!(joined.name.as_str(), "m0-2");
+    assert_eq!(joined.name.unwrap().as_str(), "m0-2");
     assert!(joined.node.is_none());
     let refused = client.join_machine(&with_node).await.map(drop).unwrap_err();
     assert_eq!(refused.code(), Some(Code::Unauthenticated));

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 #[cfg(doc)]
 use regent_types::Code;
-use regent_types::cluster::{Cluster, Join, JoinResponse, RecoveryKey, Transfer, Version};
+use regent_types::cluster::{Cluster, RecoveryKey, Transfer, Version};
 use regent_types::{NodeId, Revision, StoreId};
 
 use crate::request::{ApiRequest, RetryPolicy};
@@ -75,19 +75,6 @@ impl Client {
     /// [`Code::Forbidden`] for callers other than admins; [`Code::WrongState`] if the cluster has never had a store.
     pub async fn recovery_key(&self) -> Result<RecoveryKey, Error> {
         self.fetch(ApiRequest::get(["cluster", "recovery-key"])).await
-    }
-
-    /// Adds a new node to the cluster. This client must authenticate with a join token.
-    ///
-    /// # Errors
-    /// [`Code::WrongState`] if the id was used before, or the cluster is full.
-    pub async fn join(&self, node: &Join) -> Result<JoinResponse, Error> {
-        self.fetch(
-            ApiRequest::post(["cluster", "members"])
-                .body(node)
-                .retry_policy(RetryPolicy::Idempotent),
-        )
-        .await
     }
 
     /// Removes a member permanently. Its id cannot be used again. The member leaves the Raft group shortly after the

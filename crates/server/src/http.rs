@@ -166,7 +166,6 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(users::get_default_quota, users::set_default_quota))
         .routes(routes!(machines::check))
         .routes(routes!(machines::join))
-        .routes(routes!(members::join))
         .routes(routes!(members::remove))
         .routes(routes!(health::livez))
         .routes(routes!(health::readyz))

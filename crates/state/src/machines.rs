@@ -1,4 +1,5 @@
-//! Machines that `regent init` and `regent join` set up: a member and an agent that share a name, or one of the two.
+//! Machines that `regent init` and `regent join` set up: a member and an agent that share a name, or one of the two. A node
+//! that is started in another way joins as a machine without a name.
 //!
 //! One operation uses up the join token, removes the machine that is replaced, and adds the new one. So an interrupted `join` has
 //! either changed nothing, or only needs to ask for its result again. It proves that with the secrets that it has chosen before.
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::agents;
 use crate::homes::saves::stores::removal;
 use crate::limits::MAX_TOKENS;
-use crate::members::{self, ADMIT_RETRY_TIMEOUT_MS, AdmitMember};
+use crate::members::{self, AdmitMember};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::Permission;
 use crate::record::{JoinScope, Member, Subject};
@@ -23,13 +24,16 @@ use crate::store::tables::EventKind;
 use crate::tokens::{self, CreateToken};
 use crate::txn::Txn;
 
+/// Time after its admission in which a node may repeat the request, in case the response was lost.
+const ADMIT_RETRY_TIMEOUT_MS: u64 = 600_000;
+
 /// Arguments of [`Operation::JoinMachine`](crate::Operation::JoinMachine).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinMachine {
     /// SHA-256 of the join token.
     pub token: [u8; 32],
-    /// Name that the machine asks for.
-    pub name: AgentId,
+    /// Name that the machine asks for. Required with `agent_token` and `replaces`.
+    pub name: Option<AgentId>,
     /// Its node.
     pub node: Option<NewNode>,
     /// Id and SHA-256 of the token for its agent. If an agent already has that token, as after a restore, the machine keeps it.
@@ -42,15 +46,31 @@ impl JoinMachine {
     fn agent_hash(&self) -> Option<&[u8; 32]> {
         self.agent_token.as_ref().map(|(_, hash)| hash)
     }
+
+    /// Returns the name that the machine gets.
+    fn name_in(&self, state: &State) -> Option<AgentId> {
+        Some(state.name_for_machine(self.name.as_ref()?, self.agent_hash()))
+    }
 }
 
 /// See [`AdmitMember`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are those of `AdmitMember`")]
 pub struct NewNode {
+    /// `None` lets the cluster choose.
+    pub id: Option<NodeId>,
     pub incarnation: [u8; 16],
     pub peer: String,
     pub http: String,
+}
+
+/// A machine that has joined.
+#[derive(Debug, Clone, Copy)]
+pub struct JoinedMachine<'a> {
+    /// Its name, which is also the id of its agent.
+    pub name: Option<&'a AgentId>,
+    /// Its node. `None` for a request without one, because an agent can have the name of a member, and must get no keys.
+    pub member: Option<&'a Member>,
 }
 
 impl State {
@@ -84,20 +104,24 @@ impl State {
         }
     }
 
-    /// Returns the name of the machine if it has already joined.
-    pub fn joined_machine(&self, op: &JoinMachine) -> Option<&AgentId> {
+    /// Returns the machine if it has already joined.
+    pub fn joined_machine(&self, op: &JoinMachine) -> Option<JoinedMachine<'_>> {
         let Some(node) = &op.node else {
             let own = self.agent_with_token(op.agent_hash()?)?;
             let has_to_replace = op.replaces.as_ref().is_some_and(|dead| {
                 self.member_named(dead).is_some() || (dead != own && self.agent(dead).is_some())
             });
-            return if has_to_replace { None } else { Some(own) };
+            return (!has_to_replace).then_some(JoinedMachine {
+                name: Some(own),
+                member: None,
+            });
         };
         let mut members = self.members().values();
-        members
-            .find(|member| member.is_live() && member.incarnation == node.incarnation)?
-            .name
-            .as_ref()
+        let member = members.find(|member| member.is_live() && member.incarnation == node.incarnation)?;
+        Some(JoinedMachine {
+            name: member.name.as_ref(),
+            member: Some(member),
+        })
     }
 
     /// Checks that a machine may join, or may ask for the result of its join again. `now` is cluster time.
@@ -113,23 +137,24 @@ impl State {
             )));
         }
         let joined = self.joined_machine(op);
-        if joined.is_some_and(|name| self.may_repeat(op, name, now)) {
+        if joined.is_some_and(|joined| may_repeat(op, joined, now)) {
             return Ok(());
         }
         let (_, scope) = self
             .join_token(&op.token, now)
             .ok_or(Rejection::Unauthenticated)?;
-        let name = self.name_for_machine(&op.name, op.agent_hash());
-        check_scope(scope, op, &name)?;
+        let name = op.name_in(self);
+        let name = name.as_ref();
+        check_scope(scope, op, name)?;
         if joined.is_some() {
             return Ok(());
         }
 
         if let Some(dead) = &op.replaces {
-            self.check_replaceable(dead, &name)?;
+            self.check_replaceable(dead, name)?;
         }
         if let Some(node) = &op.node {
-            self.check_new_node(node, &name, op.replaces.as_ref())?;
+            self.check_new_node(node, name, op.replaces.as_ref())?;
         }
         if let Some((id, hash)) = &op.agent_token
             && self.agent_with_token(hash).is_none()
@@ -142,25 +167,13 @@ impl State {
         Ok(())
     }
 
-    /// Returns true if a machine that has joined needs no other join token to get its result.
-    fn may_repeat(&self, op: &JoinMachine, name: &AgentId, now: u64) -> bool {
-        // The caller has the token of the agent, and the result contains no secret.
-        if op.node.is_none() {
-            return true;
-        }
-        // The result has the keys of the cluster, and a used join token stays in the history of a shell.
-        self.member_named(name).is_some_and(|member| {
-            member.admitted_by == Some(op.token) && now < member.since.plus(ADMIT_RETRY_TIMEOUT_MS).0
-        })
-    }
-
-    fn check_replaceable(&self, dead: &AgentId, newcomer: &AgentId) -> Result<(), Rejection> {
+    fn check_replaceable(&self, dead: &AgentId, newcomer: Option<&AgentId>) -> Result<(), Rejection> {
         let agent = self.agent(dead);
         let reason = if agent.is_none() && self.member_named(dead).is_none() {
             format!(
                 "the cluster has no machine {dead}; join without --replace, with a token from `regent cluster add`"
             )
-        } else if dead != newcomer && agent.is_some_and(|agent| agent.is_online()) {
+        } else if Some(dead) != newcomer && agent.is_some_and(|agent| agent.is_online()) {
             format!(
                 "the agent of machine {dead} is online; run `regent leave` there, or try again in a minute if it has just died"
             )
@@ -173,9 +186,16 @@ impl State {
     fn check_new_node(
         &self,
         node: &NewNode,
-        name: &AgentId,
+        name: Option<&AgentId>,
         dead: Option<&AgentId>,
     ) -> Result<(), Rejection> {
+        if let Some(id) = node.id {
+            members::check_unused(self, id)?;
+        }
+        // A container takes the address of the one that it replaces, and the operator removes that member afterwards.
+        let Some(name) = name else {
+            return members::check_room(self);
+        };
         let replaced = dead
             .and_then(|dead| self.member_named(dead))
             .map(|member| member.id);
@@ -199,11 +219,23 @@ impl State {
     }
 }
 
-fn check_scope(scope: &JoinScope, op: &JoinMachine, name: &AgentId) -> Result<(), Rejection> {
+/// Returns true if a machine that has joined needs no other join token to get its result.
+fn may_repeat(op: &JoinMachine, joined: JoinedMachine<'_>, now: u64) -> bool {
+    // The caller has the token of the agent, and the result contains no secret.
+    let Some(member) = joined.member else {
+        return true;
+    };
+    // The result has the keys of the cluster, and a used join token stays in the history of a shell.
+    member.admitted_by == Some(op.token) && now < member.since.plus(ADMIT_RETRY_TIMEOUT_MS).0
+}
+
+fn check_scope(scope: &JoinScope, op: &JoinMachine, name: Option<&AgentId>) -> Result<(), Rejection> {
     let is_allowed = match scope {
         JoinScope::Node => op.replaces.is_none(),
         JoinScope::Agent(_) => {
-            op.replaces.is_none() && op.node.is_none() && scope.admits_agent(name.as_str())
+            op.replaces.is_none()
+                && op.node.is_none()
+                && name.is_some_and(|name| scope.admits_agent(name.as_str()))
         }
         JoinScope::ReplacingNode(dead) => op.replaces.as_ref() == Some(dead),
         JoinScope::ReplacingAgent(dead) => op.replaces.as_ref() == Some(dead) && op.node.is_none(),
@@ -218,23 +250,23 @@ fn check_scope(scope: &JoinScope, op: &JoinMachine, name: &AgentId) -> Result<()
     )))
 }
 
-/// Adds a machine. [`State::joined_machine`] then returns its name.
+/// Adds a machine. [`State::joined_machine`] then returns it.
 pub(crate) fn join(txn: &mut Txn<'_>, op: &JoinMachine) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
     txn.state().check_join(op, txn.now().0)?;
     if txn.state().joined_machine(op).is_none() {
         // Choose the name while that of the dead machine is still taken.
-        let name = txn.state().name_for_machine(&op.name, op.agent_hash());
+        let name = op.name_in(txn.state());
         let join_token = txn.state().token_by_hash(&op.token);
         let created_by = join_token.and_then(|token| token.created_by.clone());
         if let Some(dead) = &op.replaces {
-            remove_dead(txn, dead, &name)?;
+            remove_dead(txn, dead, name.as_ref())?;
         }
         if let Some(node) = &op.node {
-            add_member(txn, node, &name, op.token);
+            add_member(txn, node, name.clone(), op.token);
         }
-        if let Some(token) = &op.agent_token {
-            add_agent_token(txn, &name, token, created_by)?;
+        if let (Some(name), Some(token)) = (&name, &op.agent_token) {
+            add_agent_token(txn, name, token, created_by)?;
         }
     }
     if let Some((used, _)) = txn.state().join_token(&op.token, txn.now().0) {
@@ -245,13 +277,13 @@ pub(crate) fn join(txn: &mut Txn<'_>, op: &JoinMachine) -> Applied {
 }
 
 /// Removes a machine that does not answer. It may still run, so its exclusive sessions wait for the end of its host lease.
-fn remove_dead(txn: &mut Txn<'_>, name: &AgentId, newcomer: &AgentId) -> Result<(), Rejection> {
+fn remove_dead(txn: &mut Txn<'_>, name: &AgentId, newcomer: Option<&AgentId>) -> Result<(), Rejection> {
     // The member comes first: its removal is the only step that can still be rejected, for the last copy of a save.
     if let Some(id) = txn.state().member_named(name).map(|member| member.id) {
         removal::retire_member(txn, id, &[id])?;
     }
     // The machine replaces itself, because only its node has lost its data.
-    if name == newcomer {
+    if Some(name) == newcomer {
         return Ok(());
     }
     if txn.state().agent(name).is_some() {
@@ -265,8 +297,8 @@ fn remove_dead(txn: &mut Txn<'_>, name: &AgentId, newcomer: &AgentId) -> Result<
     Ok(())
 }
 
-fn add_member(txn: &mut Txn<'_>, node: &NewNode, name: &AgentId, token: [u8; 32]) {
-    let mut id = NodeId(1);
+fn add_member(txn: &mut Txn<'_>, node: &NewNode, name: Option<AgentId>, token: [u8; 32]) {
+    let mut id = node.id.unwrap_or(NodeId(1));
     while txn.state().member(&id).is_some() {
         id.0 += 1;
     }
@@ -275,10 +307,10 @@ fn add_member(txn: &mut Txn<'_>, node: &NewNode, name: &AgentId, token: [u8; 32]
         incarnation: node.incarnation,
         peer: node.peer.clone(),
         http: node.http.clone(),
-        token: Some(token),
     };
     let mut member = members::new_member(txn, &admitted);
-    member.name = Some(name.clone());
+    member.name = name;
+    member.admitted_by = Some(token);
     txn.put(EventKind::MemberAdded, member);
 }
 

@@ -1,7 +1,7 @@
 //! Members of the cluster.
 //!
-//! This table defines the membership; a reconciler of the leader adapts the Raft configuration to it. A node becomes a
-//! member with a join token, which can be used once. Nodes also check here which data directory belongs to a node id: a
+//! This table defines the membership; a reconciler of the leader adapts the Raft configuration to it. A new node
+//! enters it through `machines`. Nodes also check here which data directory belongs to a node id: a
 //! directory that was replaced has lost its votes and must not vote under the old id.
 
 use regent_types::{AgentId, NodeId};
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{ApiToken, JoinScope, Member, Subject};
+use crate::record::{ApiToken, Member, Subject};
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
 use crate::tokens::{self, CreateToken};
@@ -17,8 +17,6 @@ use crate::txn::Txn;
 
 pub(crate) mod record;
 
-/// Time after its admission in which a node may repeat the request, in case the response was lost.
-pub(crate) const ADMIT_RETRY_TIMEOUT_MS: u64 = 600_000;
 /// Maximum number of members. More members do not make the cluster more reliable, but each one costs connections.
 pub const MAX_MEMBERS: usize = 9;
 
@@ -33,38 +31,31 @@ pub struct AdmitMember {
     pub peer: String,
     /// Base URL of its REST API.
     pub http: String,
-    /// SHA-256 of its join token; `None` for the founding members.
-    pub token: Option<[u8; 32]>,
 }
 
-/// Adds a member: a founding member, or a node with a join token.
+/// Adds a founding member. Idempotent.
 pub(crate) fn admit(txn: &mut Txn<'_>, op: &AdmitMember) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
-    if let Some(known) = txn.state().member(&op.id) {
-        // A repeated request: the response was lost, and the token is already used.
-        if known.is_live() && known.incarnation == op.incarnation && known.admitted_by == op.token {
-            // Founding members have no token, so repeating their request reveals nothing.
-            if op.token.is_none() || txn.now() < known.since.plus(ADMIT_RETRY_TIMEOUT_MS) {
-                return Ok(known.clone().into());
-            }
-            return Err(Rejection::WrongState(format!(
-                "node {0} joined more than ten minutes ago and its join token is already used; remove it \
-                 (`regent cluster remove {0}`) and let it join with an empty data directory and a new id",
-                op.id
-            )));
-        }
-        let what = if known.is_live() { "is" } else { "was" };
-        return Err(Rejection::WrongState(format!(
-            "node {} {what} already a member, with another data directory; choose a node id that was never used",
-            op.id
-        )));
+    if let Some(known) = txn.state().member(&op.id)
+        && known.is_live()
+        && known.incarnation == op.incarnation
+    {
+        return Ok(known.clone().into());
     }
+    check_unused(txn.state(), op.id)?;
     check_room(txn.state())?;
-    if let Some(hash) = &op.token {
-        let token = find_join_token(txn, hash, |scope| *scope == JoinScope::Node, "a node")?;
-        tokens::revoke(txn, &token.id, "used by a node");
-    }
     Ok(txn.put(EventKind::MemberAdded, new_member(txn, op)).into())
+}
+
+/// Rejects the id of a current or former member.
+pub(crate) fn check_unused(state: &State, id: NodeId) -> Result<(), Rejection> {
+    let Some(known) = state.member(&id) else {
+        return Ok(());
+    };
+    let verb = if known.is_live() { "is" } else { "was" };
+    Err(Rejection::WrongState(format!(
+        "node {id} {verb} already a member, with another data directory; choose a node id that was never used"
+    )))
 }
 
 /// Rejects another member in a cluster that has the maximum.
@@ -84,7 +75,7 @@ pub(crate) fn new_member(txn: &Txn<'_>, op: &AdmitMember) -> Member {
         incarnation: op.incarnation,
         peer: op.peer.clone(),
         http: op.http.clone(),
-        admitted_by: op.token,
+        admitted_by: None,
         since: txn.now(),
         removed_at: None,
         changed: txn.revision(),
@@ -143,8 +134,7 @@ pub(crate) fn enrol(txn: &mut Txn<'_>, hash: &[u8; 32], op: &CreateToken) -> App
             "join tokens can only be exchanged for tokens of agents".to_owned(),
         ));
     };
-    let admits = |scope: &JoinScope| scope.admits_agent(agent.as_str());
-    let join = find_join_token(txn, hash, admits, &format!("the agent {agent}"))?;
+    let join = find_join_token(txn, hash, agent)?;
     if let Subject::Join(scope) = &join.subject
         && scope.is_pattern()
         && is_name_taken(txn.state(), agent)
@@ -171,21 +161,18 @@ pub(crate) fn is_name_taken(state: &State, name: &AgentId) -> bool {
     state.agent(name).is_some() || has_token || has_homes || has_node
 }
 
-fn find_join_token(
-    txn: &Txn<'_>,
-    hash: &[u8; 32],
-    admits: impl Fn(&JoinScope) -> bool,
-    joining: &str,
-) -> Result<ApiToken, Rejection> {
+fn find_join_token(txn: &Txn<'_>, hash: &[u8; 32], agent: &AgentId) -> Result<ApiToken, Rejection> {
     let now = txn.now();
     let token = txn
         .state()
         .token_by_hash(hash)
         .filter(|token| token.expires_at.is_none_or(|at| at > now));
     match token.map(|token| (token, &token.subject)) {
-        Some((token, Subject::Join(scope))) if admits(scope) => Ok(ApiToken::clone(token)),
+        Some((token, Subject::Join(scope))) if scope.admits_agent(agent.as_str()) => {
+            Ok(ApiToken::clone(token))
+        }
         Some((_, Subject::Join(scope))) => Err(Rejection::Forbidden(format!(
-            "this join token is for {scope}, not for {joining}"
+            "this join token is for {scope}, not for the agent {agent}"
         ))),
         Some(_) => Err(Rejection::Forbidden(
             "this is not a join token; create one with `regent token create --join`".to_owned(),

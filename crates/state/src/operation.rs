@@ -42,7 +42,7 @@ pub use crate::homes::saves::stores::mirrors::{MirrorResult, ReportMirror, Uploa
 pub use crate::homes::{HomePath, ReportedHome};
 pub use crate::leases::queue::Campaign;
 pub use crate::logins::RenewLogin;
-pub use crate::machines::{JoinMachine, NewNode};
+pub use crate::machines::{JoinMachine, JoinedMachine, NewNode};
 pub use crate::members::AdmitMember;
 pub use crate::providers::link::{LinkAccounts, LinkedUsers};
 pub use crate::providers::names::NameClaim;

@@ -178,22 +178,7 @@ pub struct Member {
     pub disk_total: Option<u64>,
 }
 
-/// Body of `POST /cluster/members`. A new node sends this request with a join token as bearer token.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct Join {
-    /// Id of the new node: 1 or greater, never used in this cluster before.
-    pub node_id: NodeId,
-    /// Random id of its data directory: 32 hexadecimal digits. It detects a node that lost its data.
-    pub incarnation: String,
-    /// Address (`host:port`) of its peer port, up to 300 bytes.
-    pub peer: String,
-    /// Base URL of its REST API, up to 300 bytes.
-    pub http: String,
-}
-
-/// Response to `POST /cluster/members`. It contains the cluster secret: do not log it.
+/// Everything that a new node needs for its first start. It contains the cluster secret: do not log it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]

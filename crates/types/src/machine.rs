@@ -1,4 +1,4 @@
-//! REST bodies of `/cluster/machines`, which `regent join` sends with a join token as bearer token.
+//! REST bodies of `/cluster/machines`, which `regent join` and `regent server` send with a join token as bearer token.
 //!
 //! A *machine* is a node and an agent that share a name, or one of the two.
 
@@ -12,8 +12,9 @@ use crate::{AgentId, NodeId, Time};
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct JoinMachine {
-    /// Name that the machine asks for. It gets a suffix if the name is or was in use.
-    pub name: AgentId,
+    /// Name that the machine asks for. It gets a suffix if the name is or was in use. `null` for a node that `regent join` has not
+    /// set up.
+    pub name: Option<AgentId>,
     /// Its node; `null` if it has none.
     pub node: Option<JoiningNode>,
     /// API token for its agent, of at least 32 characters; `null` if it has no agent. If an agent already has this token, the
@@ -28,6 +29,8 @@ pub struct JoinMachine {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct JoiningNode {
+    /// Id that was never used in this cluster, from 1 [default: the lowest such id].
+    pub id: Option<NodeId>,
     /// Random id of its data directory: 32 hexadecimal digits.
     pub incarnation: String,
     /// Address (`host:port`) of its peer port.
@@ -58,8 +61,8 @@ pub struct JoinCheck {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct JoinedMachine {
-    /// Name of the machine, and id of its agent.
-    pub name: AgentId,
+    /// Name of the machine, and id of its agent; `null` if it has asked for none.
+    pub name: Option<AgentId>,
     /// Base URLs of all members.
     pub urls: Vec<String>,
     /// Its node; `null` if it has none.
@@ -71,7 +74,7 @@ pub struct JoinedMachine {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct JoinedNode {
-    /// Id that the cluster has chosen.
+    /// Id of the node.
     pub id: NodeId,
     /// The cluster with its members and keys.
     pub admission: JoinResponse,

@@ -95,8 +95,9 @@ async fn join(args: &JoinArgs, token: &JoinToken, layout: &Layout, plan: &Plan) 
     };
     let former_agent = args.machine.agent().and_then(|_| layout.agent_token());
     let mut machine = JoinMachine {
-        name: args.machine.name()?,
+        name: Some(args.machine.name()?),
         node: addresses.as_ref().map(|addresses| JoiningNode {
+            id: None,
             incarnation: plan.incarnation.clone(),
             peer: addresses.advertise_peer.clone(),
             http: addresses.advertise_http.clone(),
@@ -128,7 +129,10 @@ async fn join(args: &JoinArgs, token: &JoinToken, layout: &Layout, plan: &Plan) 
         .join_machine(&machine)
         .await
         .context("this machine has not joined yet")?;
-    output::note(&format!("the name of this machine is {}", joined.name));
+    let name = joined
+        .name
+        .context("the cluster has given this machine no name")?;
+    output::note(&format!("the name of this machine is {name}"));
 
     layout.write_ca(&cluster.ca)?;
     if let Some((runtime, token)) = args.machine.agent().zip(machine.agent_token.as_deref()) {
@@ -136,7 +140,7 @@ async fn join(args: &JoinArgs, token: &JoinToken, layout: &Layout, plan: &Plan) 
             systemd::allow_docker(layout)?;
         }
         layout.write_agent_files(&AgentSettings {
-            id: &joined.name,
+            id: &name,
             runtime,
             servers: &joined.urls,
             token,

@@ -12,6 +12,7 @@ use regent_client::Client;
 use regent_linux::files;
 use regent_server::{Joining, key_files};
 use regent_types::cluster::JoinResponse;
+use regent_types::machine::JoinMachine;
 
 use super::config::ServerConfig;
 use super::first_start::ADMISSION;
@@ -78,12 +79,10 @@ pub(crate) async fn run(config: &ServerConfig) -> anyhow::Result<Option<PathBuf>
         .with_context(|| format!("node {node} cannot join"))?;
     if joining.cluster().is_none() {
         let token = required(config.join_token_file.as_deref(), "join-token-file")?;
-        let client = Client::with_trust(servers.split(','), Some(secrets::read(token)?), &trust)?
-            .with_timeout(JOIN_TIMEOUT);
-        let joined = client
-            .join(&joining.request(&peer, &http))
+        let client = Client::with_trust(servers.split(','), Some(secrets::read(token)?), &trust)?;
+        let joined = request_admission(&client, &joining.request(&peer, &http))
             .await
-            .map_err(|error| with_tls_hint(error.into(), "--tls-ca"))
+            .map_err(|error| with_tls_hint(error, "--tls-ca"))
             .with_context(|| format!("node {node} was not admitted to the cluster"))?;
         // Store the secret first: once `admitted` is stored, no later start requests it again.
         secrets::write(&secret_file, &joined.cluster_secret)?;
@@ -155,11 +154,12 @@ async fn request_keyring(config: &ServerConfig, joining: &Joining) -> anyhow::Re
         token.urls = crate::global_options::parse_urls(servers)?;
     }
     let cluster = token.verify_cluster().await?;
-    Ok(cluster
-        .client
-        .with_timeout(JOIN_TIMEOUT)
-        .join(&joining.request(&peer, &http))
-        .await?)
+    request_admission(&cluster.client, &joining.request(&peer, &http)).await
+}
+
+async fn request_admission(client: &Client, request: &JoinMachine) -> anyhow::Result<JoinResponse> {
+    let joined = client.with_timeout(JOIN_TIMEOUT).join_machine(request).await?;
+    Ok(joined.node.context("the cluster has admitted no node")?.admission)
 }
 
 /// Returns whether traffic to this URL is encrypted or stays on this machine.

@@ -1,4 +1,4 @@
-//! Serves `/cluster/machines`, for `regent join`. The caller authenticates with a join token.
+//! Serves `/cluster/machines`, through which nodes and the machines of `regent join` enter the cluster. The caller authenticates with a join token.
 
 use std::time::Duration;
 
@@ -6,11 +6,12 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{Request, StatusCode};
 use axum::response::Response;
+use regent_raft::View;
 use regent_state::operation::{JoinMachine, NewNode};
-use regent_state::{Operation, Rejection};
-use regent_types::{Code, machine as api};
+use regent_state::{Operation, Rejection, record};
+use regent_types::cluster::{JoinResponse, JoinedMember};
+use regent_types::{Code, NodeId, machine as api};
 
-use super::members::{address, admission, incarnation, require_complete_table};
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::WriteProblems;
 use crate::api::query::{NoQuery, Query};
@@ -20,8 +21,11 @@ use crate::auth::caller::bearer_token;
 use crate::cluster::wall_now;
 use crate::ids;
 use crate::leader::node_info;
+use crate::membership::join::folder_name;
 use crate::request::Committed;
 
+/// Maximum length of a node address, in bytes.
+const MAX_ADDRESS: usize = 300;
 /// Minimum length of the token that a machine chooses for its agent.
 const MIN_AGENT_TOKEN_CHARS: usize = 32;
 /// Timeout of the connection to each port of a new node. Clients wait 6 s for a node.
@@ -67,7 +71,7 @@ pub(super) async fn check(
 /// Add a machine
 ///
 /// Uses up the join token, which is the bearer token. Adds a node, the token of an agent, or both, and removes the machine that it
-/// replaces. The same machine can repeat the request; with a node, that needs a new join token after ten minutes.
+/// replaces. A node becomes a voter once it has caught up. The same machine can repeat the request; with a node, that needs a new join token after ten minutes.
 #[utoipa::path(post, path = "/api/v1/cluster/machines", tag = "cluster", operation_id = "joinMachine",
     request_body = api::JoinMachine,
     responses((status = 201, description = "The machine. For a node, the response contains the keys of the cluster", body = api::JoinedMachine), WriteProblems))]
@@ -85,20 +89,22 @@ pub(super) async fn join(
 
     let view = app.read().await?;
     let removed = || ApiError::new(Code::WrongState, "the machine was removed again");
-    let name = view.state.joined_machine(&operation).ok_or_else(removed)?;
+    let joined = view.state.joined_machine(&operation).ok_or_else(removed)?;
     let mut node = None;
-    // Only for a request with a node: an agent can have the name of a member, and must get no keys.
-    if operation.node.is_some() {
-        let member = view.state.member_named(name).ok_or_else(removed)?;
+    if let Some(member) = joined.member {
         node = Some(api::JoinedNode {
             id: member.id,
             admission: admission(&app, &view, member)?,
         });
     }
-    tracing::info!(%name, "machine joined the cluster");
+    tracing::info!(
+        name = joined.name.map(tracing::field::display),
+        member = joined.member.map(|member| member.id.0),
+        "machine joined the cluster"
+    );
     let members = view.state.members().values().filter(|member| member.is_live());
     let body = api::JoinedMachine {
-        name: name.clone(),
+        name: joined.name.cloned(),
         urls: members.map(|member| member.http.clone()).collect(),
         node,
     };
@@ -141,6 +147,9 @@ fn parse(token: [u8; 32], body: api::JoinMachine) -> Result<JoinMachine> {
             "is required for a machine without a node",
         ));
     }
+    if body.name.is_none() && (body.agent_token.is_some() || body.replaces.is_some()) {
+        return Err(ApiError::field("name", "is required with agentToken or replaces"));
+    }
     if body
         .agent_token
         .as_ref()
@@ -153,6 +162,7 @@ fn parse(token: [u8; 32], body: api::JoinMachine) -> Result<JoinMachine> {
     }
     let node = match body.node {
         Some(node) => Some(NewNode {
+            id: node.id.map(node_id).transpose()?,
             incarnation: incarnation(&node.incarnation)?,
             peer: address("peer", &node.peer)?,
             http: address("http", &node.http)?,
@@ -177,4 +187,94 @@ fn explain(rejection: Rejection) -> ApiError {
         return ApiError::new(Code::Unauthenticated, detail);
     }
     rejection.into()
+}
+
+/// Fails in the first second of a cluster, when the response to a new node would lack members.
+fn require_complete_table(app: &AppState, view: &View) -> Result<()> {
+    let status = app.node().status();
+    if let Some(unknown) = status
+        .members
+        .iter()
+        .find(|member| view.state.member(&member.id).is_none())
+    {
+        let detail = format!("node {} is not in the member table yet; try again", unknown.id);
+        return Err(ApiError::new(Code::NoLeader, detail));
+    }
+    Ok(())
+}
+
+/// Returns everything that a new member needs for its first start, including the keys.
+fn admission(app: &AppState, view: &View, member: &record::Member) -> Result<JoinResponse> {
+    let known = view.state.members().values().filter(|member| member.is_live());
+    let members = known.map(|member| JoinedMember {
+        id: member.id,
+        incarnation: folder_name::write(member.incarnation),
+        peer: member.peer.clone(),
+        http: member.http.clone(),
+    });
+    let cluster_id = view.state.cluster_id().cloned();
+    Ok(JoinResponse {
+        cluster_id: cluster_id
+            .ok_or_else(|| ApiError::new(Code::NoLeader, "the cluster is not initialised yet"))?,
+        revision: member.changed,
+        members: members.collect(),
+        cluster_secret: String::from_utf8_lossy(&app.options().secret).into_owned(),
+        // The log may have a rotation that this node has not followed yet. That one does not wait for the new member.
+        keyring: app
+            .options()
+            .keyring()
+            .map(|own| view.state.keyring().unwrap_or(&own).clone()),
+    })
+}
+
+fn node_id(id: NodeId) -> Result<NodeId> {
+    if id.0 == 0 {
+        return Err(ApiError::field("node.id", "must be at least 1"));
+    }
+    Ok(id)
+}
+
+fn incarnation(text: &str) -> Result<[u8; 16]> {
+    folder_name::read(text).ok_or_else(|| {
+        ApiError::field(
+            "incarnation",
+            "must be the name of the data directory, which has 32 hexadecimal digits",
+        )
+    })
+}
+
+fn address(field: &str, text: &str) -> Result<String> {
+    let is_printable =
+        !text.is_empty() && text.len() <= MAX_ADDRESS && text.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_well_formed = match field {
+        "http" => text.starts_with("http://") || text.starts_with("https://"),
+        _ => text
+            .rsplit_once(':')
+            .is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok()),
+    };
+    if is_printable && is_well_formed {
+        return Ok(text.to_owned());
+    }
+    let message = match field {
+        "http" => "must be the base URL of the node's REST API, such as https://10.0.0.4:8000",
+        _ => "must be the HOST:PORT of the node's peer port, such as 10.0.0.4:7000",
+    };
+    Err(ApiError::field(field, message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn malformed_addresses_are_rejected() {
+        for good in ["10.0.0.1:7000", "[::1]:7000", "node-4.example:1"] {
+            assert!(address("peer", good).is_ok(), "{good}");
+        }
+        for bad in ["", "10.0.0.1", ":7000", "a:b", "a b:1", "a:70000"] {
+            assert!(address("peer", bad).is_err(), "{bad}");
+        }
+        assert!(address("http", "https://10.0.0.1:8000").is_ok());
+        assert!(address("http", "10.0.0.1:8000").is_err());
+    }
 }

@@ -7,7 +7,8 @@ use std::path::Path;
 
 use regent_raft::{MemberInfo, StartError};
 use regent_types::NodeId;
-use regent_types::cluster::{Join, JoinResponse};
+use regent_types::cluster::JoinResponse;
+use regent_types::machine::{JoinMachine, JoiningNode};
 
 /// Reason why a node could not join.
 #[derive(Debug, thiserror::Error)]
@@ -42,12 +43,18 @@ impl Joining {
     }
 
     /// Returns the request to join. `peer` and `http` are the addresses at which other machines will reach the node.
-    pub fn request(&self, peer: &str, http: &str) -> Join {
-        Join {
-            node_id: self.node,
+    pub fn request(&self, peer: &str, http: &str) -> JoinMachine {
+        let node = JoiningNode {
+            id: Some(self.node),
             incarnation: folder_name::write(self.folder.incarnation()),
             peer: peer.to_owned(),
             http: http.to_owned(),
+        };
+        JoinMachine {
+            name: None,
+            node: Some(node),
+            agent_token: None,
+            replaces: None,
         }
     }
 

@@ -170,7 +170,6 @@ impl MembershipReconciler {
                     incarnation: known.incarnation,
                     peer: known.peer,
                     http: known.http,
-                    token: None,
                 };
                 self.write(Operation::AdmitMember(admitted)).await
             }
@@ -344,7 +343,6 @@ mod tests {
                 incarnation: [7; 16],
                 peer: "p:1".to_owned(),
                 http: "http://h:1".to_owned(),
-                token: None,
             }));
         }
 

@@ -179,7 +179,6 @@ GET /cluster/recovery-key | | | 409
 POST /cluster/transfer | | {"to":1}
 POST /cluster/unfreeze | |
 POST /cluster/stores/1/give-up | | | 409
-POST /cluster/members | needs a join token | {"nodeId":2,"incarnation":"","peer":"a:1","http":"http://a"}
 DELETE /cluster/members/1
 POST /cluster/machines | needs a join token | {"name":"a","agentToken":"00000000000000000000000000000000"}
 POST /cluster/machines/check | needs a join token | {"name":"a","agentToken":"00000000000000000000000000000000"}

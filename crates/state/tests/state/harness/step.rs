@@ -685,13 +685,28 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             },
             false,
         ),
+        "admit" if step.raw("token").is_some() => {
+            let node = regent_state::operation::NewNode {
+                id: Some(NodeId(number(step.arg(0)))),
+                incarnation: short_hash(step.raw("folder").unwrap_or(step.arg(0))),
+                peer: step.text("peer", "peer:1"),
+                http: step.text("http", "http://node:1"),
+            };
+            let op = regent_state::operation::JoinMachine {
+                token: hash(step.raw("token").unwrap()),
+                name: None,
+                node: Some(node),
+                agent_token: None,
+                replaces: None,
+            };
+            (Operation::JoinMachine(Box::new(op)), true)
+        }
         "admit" => {
             let op = AdmitMember {
                 id: NodeId(number(step.arg(0))),
                 incarnation: short_hash(step.raw("folder").unwrap_or(step.arg(0))),
                 peer: step.text("peer", "peer:1"),
                 http: step.text("http", "http://node:1"),
-                token: step.raw("token").map(hash),
             };
             (Operation::AdmitMember(op), true)
         }

@@ -16,8 +16,9 @@ pub(super) fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
     let operation = match step.word {
         "join" => Operation::JoinMachine(Box::new(JoinMachine {
             token: hash(step.raw("token").unwrap()),
-            name: agent(step.arg(0)),
+            name: Some(agent(step.arg(0))),
             node: step.raw("node").map(|host| NewNode {
+                id: None,
                 incarnation: short_hash(step.raw("folder").unwrap_or(host)),
                 peer: format!("{host}:1"),
                 http: format!("https://{host}:2"),
