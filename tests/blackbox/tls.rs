@@ -1,4 +1,4 @@
-//! TLS with certificates of `regent cert`: which certificates nodes, agents and clients accept and reject.
+//! TLS with certificates from files: which certificates nodes, agents and clients accept and reject.
 
 use std::io::Read as _;
 use std::net::TcpStream;
@@ -174,7 +174,7 @@ fn open_silent_connections(node: &Node) -> JoinHandle<()> {
 /// certificate in use.
 async fn renew_certificate(cluster: &Cluster) -> u64 {
     let first = cluster.certificate_expiry(0).await;
-    cluster.make(&["--days", "30"]);
+    cluster.certify(0, 30);
     cluster.reload_certificates(0);
     cluster.wait_for_node_log(0, "loaded new certificates").await;
     let second = cluster.certificate_expiry(0).await;
@@ -187,7 +187,7 @@ async fn renew_certificate(cluster: &Cluster) -> u64 {
     cluster.wait_for_node_log(0, kept).await;
     assert_eq!(cluster.certificate_expiry(0).await, second);
     std::fs::write(&cert, good).unwrap();
-    cluster.make(&["--days", "60"]);
+    cluster.certify(0, 60);
     second
 }
 
@@ -215,7 +215,7 @@ async fn exchange_join_token_of_agent(cluster: &mut Cluster) {
         .wait_for_log("agent", "is not signed by this cluster's CA")
         .await;
     cluster.end("agent");
-    let own = cluster.agent_command(&id, "--token-file", "node-1/admin.token", &wrong);
+    let own = cluster.agent_command(&id, "--token-file", "admin.token", &wrong);
     cluster.spawn("agent", own);
     cluster
         .wait_for_log("agent", "is not signed by this cluster's CA")
@@ -255,13 +255,7 @@ async fn require_client_certificates(cluster: &mut Cluster) {
     ]
     .concat();
     cluster.start_with(0, &flags);
-    let (ca, out) = (cluster.file("ca"), cluster.file("alice"));
-    let made = run(Command::new(regent())
-        .args(["cert", "client", "--name", "alice", "--ca"])
-        .arg(ca)
-        .arg("--out")
-        .arg(&out));
-    assert!(made.status.success(), "{made:?}");
+    let out = write_client_certificate(cluster);
     let trust = Trust {
         identity: Some(ClientCertificate {
             cert: out.join("client.pem"),
@@ -275,7 +269,11 @@ async fn require_client_certificates(cluster: &mut Cluster) {
     })
     .await;
 
-    let (ca, cert, key) = (out.join("ca.pem"), out.join("client.pem"), out.join("client.key"));
+    let (ca, cert, key) = (
+        cluster.file("ca/ca.pem"),
+        out.join("client.pem"),
+        out.join("client.key"),
+    );
     let mut env = vec![
         ("REGENT_CA_FILE", ca.to_str().unwrap()),
         ("REGENT_CERT_FILE", cert.to_str().unwrap()),
@@ -351,6 +349,44 @@ fn insecure_server_settings_are_rejected() {
     let accessible = run(&mut cluster.command(0));
     assert_eq!(accessible.status.code(), Some(2), "{accessible:?}");
     assert!(text(&accessible.stderr).contains("chmod 700"), "{accessible:?}");
+}
+
+/// Returns the folder with `client.pem` and `client.key`.
+fn write_client_certificate(cluster: &Cluster) -> std::path::PathBuf {
+    let ca_key = rcgen::KeyPair::from_pem(&cluster.read("ca/ca.key")).unwrap();
+    let ca = rcgen::Issuer::from_ca_cert_pem(&cluster.read("ca/ca.pem"), ca_key).unwrap();
+    let mut params = rcgen::CertificateParams::default();
+    params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ClientAuth];
+    let key = rcgen::KeyPair::generate().unwrap();
+    cluster.write_secret("client.pem", &params.signed_by(&key, &ca).unwrap().pem());
+    cluster.write_secret("client.key", &key.serialize_pem());
+    cluster.file("")
+}
+
+#[tokio::test]
+#[ignore = "needs openssl"]
+async fn recipe_for_another_ca_works() {
+    regent_harness::require_programs(&["openssl"]);
+    let mut cluster = Cluster::new(2);
+    let page = include_str!("../../docs/reference/certificates.md");
+    let (_, section) = page.split_once("\n## Certificates from files\n").unwrap();
+    let section = section.split("\n#").next().unwrap();
+    let recipe: Vec<_> = section.lines().filter(|line| line.starts_with("    ")).collect();
+    let install = "mv ca.pem ca; for n in 1 2; do
+        mv node-$n.pem node-$n/node.pem; mv node-$n.key node-$n/node.key; cp ca/ca.pem node-$n; done";
+    let script = format!("{}\n{install}", recipe.join("\n").replace("10.0.0.", "127.0.0."));
+    let made = run(Command::new("sh")
+        .args(["-ec", &script])
+        .current_dir(cluster.file("")));
+    assert!(made.status.success(), "{made:?}");
+
+    cluster.start_all();
+    let client = Client::with_trust(
+        [cluster.url(0)],
+        Some(cluster.token().trim().to_owned()),
+        &cluster.trust(),
+    );
+    wait_for_voters(&client.unwrap(), &[1, 2]).await;
 }
 
 /// Replaces the value of a flag in a command.

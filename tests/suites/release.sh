@@ -139,18 +139,12 @@ case_deb() {
   local deb=regent_${version}_$native.deb
   inside "cat > $deb" < "$packages/$deb"
   inside "ip address add 10.0.0.1/32 dev lo
-    PATH=/usr/local/bin:\$PATH
-    $(manual '## Create certificates' 1)
     umount /usr/local/bin/regent; rm /usr/local/bin/regent"
 
   inside "dpkg --install $deb"
   inside 'cat /usr/bin/regent' | cmp - "$native/regent"
   equal "$(property regent ActiveState) $(property regent UnitFileState)" "inactive disabled"
-  inside "editor() { sed -i '/^[23] = /d' \$1; }
-    $(manual '## Install a node' 2)
-    systemctl start regent
-    $(manual '## Install an agent' 2)"
-  eventually "the agent" inside 'regent agent get one --output json | jq -e ".status == \"online\""'
+  inside 'regent init --address 10.0.0.1'
 
   # An upgrade restarts nothing and keeps the settings. The old agent still starts sessions.
   local state='systemctl show --property MainPID,ActiveState regent regent-agent@one; md5sum /etc/regent*/*' before
@@ -231,17 +225,9 @@ close_on_exit() {
 # Runs shell commands in the systemd machine.
 inside() {
   nsenter --target "$machine" --all --root --wd -- env -i PATH=/usr/sbin:/usr/bin HOME=/tmp timeout 300 sh -euc "cd /tmp
-    export REGENT_URL=https://10.0.0.1:8000 REGENT_CA_FILE=cluster/agent/ca.pem
-    [ ! -e cluster ] || export REGENT_TOKEN=\$(cat cluster/admin.token)
     $1"
 }
 property() { inside "systemctl show --value --property $2 $1"; }
-
-# Prints the nth block of commands in a section of the manual.
-manual() {
-  awk -v RS= -v heading="$1" -v n="$2" '/^#/ { here = $0 == heading } here && /^    / && ++seen == n' \
-    "$source/docs/operate/install-systemd.md"
-}
 
 eventually() {
   local what=$1 deadline=$((SECONDS + 300))

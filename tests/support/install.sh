@@ -82,7 +82,7 @@ install_tools() {
     problems) from_apt busybox-static docker.io iproute2 iptables libfaketime nftables python3 strace util-linux ;;
     proxies) from_apt caddy iproute2 iptables nginx openssl python3 util-linux ;;
     python)
-      from_apt bubblewrap iproute2 slirp4netns util-linux
+      from_apt bubblewrap iproute2 openssl slirp4netns util-linux
       manifest=clients/python/pyproject.toml from_pip --editable 'clients/python[dev]'
       ;;
     readme) from_apt curl jq procps ;;

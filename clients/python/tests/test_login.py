@@ -82,13 +82,16 @@ async def test_login_of_the_command_line_works_over_mutual_tls(tmp_path: Path) -
     def regent(*args: str | Path, **env: str) -> None:
         subprocess.run([REGENT, *args], check=True, cwd=tmp_path, env={**os.environ, **env})
 
-    regent("cert", "cluster", "--out", ".", "--node", "1=127.0.0.1")
-    ca, cert, key = (tmp_path / "node-1" / name for name in ("ca.pem", "node.pem", "node.key"))
+    page = (Path(__file__).parents[3] / "docs/reference/certificates.md").read_text()
+    section = page.partition("\n## Certificates from files\n")[2].partition("\n#")[0]
+    recipe = "\n".join(line for line in section.splitlines() if line.startswith("    "))
+    subprocess.run(["sh", "-ec", recipe.replace("10.0.0.", "127.0.0.")], check=True, cwd=tmp_path)
+    ca, cert, key = (tmp_path / name for name in ("ca.pem", "node-1.pem", "node-1.key"))
     with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as two:
         http, peer = (f"127.0.0.1:{server.getsockname()[1]}" for server in (one, two))
     server = f"server --node-id 1 --data data --http {http} --peer {peer} --members 1={peer} --tls-require-client-cert"
-    server += " --cluster-secret-file node-1/cluster.secret --bootstrap-token-file admin.token"
-    url, token = f"https://{http}", (tmp_path / "admin.token").read_text()
+    server += " --cluster-secret-file cluster.secret --bootstrap-token-file admin.token"
+    url, token = f"https://{http}", (tmp_path / "admin.token").read_text().strip()
     with running(REGENT, *server.split(), "--tls-ca", ca, "--tls-cert", cert, "--tls-key", key, cwd=tmp_path):
         admin = Client(url, token, ca_file=ca, cert_file=cert, key_file=key)
 

@@ -64,9 +64,6 @@ pub(crate) enum Command {
     Cluster(ClusterCommand),
     /// Create a certificate authority (CA) for a cluster.
     Ca(certificates::CaArgs),
-    /// Issue TLS certificates for nodes, agents and clients.
-    #[command(subcommand, alias = "certs")]
-    Cert(certificates::Command),
     /// Collect a diagnostic bundle with secrets redacted.
     Debug(debug::DebugArgs),
     /// Programs that other commands start. Not for direct use.

@@ -99,7 +99,6 @@ fn run(command: Command, global: &GlobalOptions) -> anyhow::Result<ExitCode> {
         Command::Join(args) => tokio_runtime::single_threaded()?.block_on(machine::join::run(args))?,
         Command::Leave(args) => tokio_runtime::single_threaded()?.block_on(machine::leave::run(args))?,
         Command::Ca(ca) => certificates::create_ca(&ca, global.output)?,
-        Command::Cert(command) => certificates::issue(command, global.output)?,
         Command::Debug(flags) => tokio_runtime::single_threaded()?.block_on(debug::run(flags, global))?,
         Command::Cluster(command) => {
             client_warnings::start();

@@ -121,7 +121,6 @@ pub(crate) enum Command {
     #[command(subcommand, alias = "contexts")]
     Context(commands::context::Command),
     Ca(LinuxOnly),
-    Cert(LinuxOnly),
     Debug(LinuxOnly),
     /// Print a shell completion script.
     Completion(manual::CompletionArgs),

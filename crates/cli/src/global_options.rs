@@ -191,7 +191,6 @@ fn is_used(path: &[&str], option: &str) -> bool {
                 | "dev"
                 | "server"
                 | "ca"
-                | "cert"
                 | "context"
                 | "ssh-config"
                 | "completion"

@@ -27,9 +27,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ),
     (
         "Operate a cluster",
-        &[
-            "init", "join", "leave", "cluster", "server", "ca", "cert", "debug",
-        ],
+        &["init", "join", "leave", "cluster", "server", "ca", "debug"],
     ),
     ("This program", &["version", "completion", "man"]),
 ];

@@ -95,13 +95,6 @@ impl Authority {
         self.issue(params)
     }
 
-    /// Issues a certificate for clients and agents. It grants no rights: those come from API tokens.
-    pub fn issue_client(&self, name: &str, days: u32) -> Result<CertificateWithKey, Error> {
-        let mut params = params(name, days);
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        self.issue(params)
-    }
-
     /// Issues a certificate for browsers with these DNS names.
     pub fn issue_for_browsers(&self, names: &[String]) -> Result<CertificateWithKey, Error> {
         let mut params = params("regent console and sessions", RENEWED_DAYS);

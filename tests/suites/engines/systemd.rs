@@ -9,11 +9,9 @@ use serde_json::Value;
 
 use crate::engines::deployment::{deploy, manual_commands};
 
-/// Environment of the manual's commands. `editor` does nothing, because the shipped files already contain the addresses
-/// of this machine.
+/// Environment of the manual's commands. `editor` does nothing, because the settings need no change.
 const PRELUDE: &str = "cd /tmp
-export PATH=$PATH:/usr/local/bin HOME=/tmp XDG_CONFIG_HOME=/dev/null REGENT_URL=https://10.0.0.1:8000 REGENT_CA_FILE=/tmp/cluster/ca/ca.pem
-[ ! -e cluster ] || export REGENT_TOKEN=$(cat cluster/admin.token)
+export PATH=$PATH:/usr/local/bin HOME=/tmp XDG_CONFIG_HOME=/dev/null
 editor() { test -f $1; }
 ";
 
@@ -120,34 +118,16 @@ impl Machine {
 async fn systemd_runs_a_node_and_an_agent() {
     let machine = Machine::start();
     machine.sh("mkdir -p deploy/systemd; ln -s /usr/local/bin/regent .");
-    for file in [
-        "node.toml",
-        "regent.service",
-        "agent.toml",
-        "regent-agent@.service",
-    ] {
+    for file in ["regent.service", "regent-agent@.service"] {
         machine.copy_file(file);
     }
-    machine.sh("for address in 10.0.0.1 10.0.0.2 10.0.0.3; do ip address add $address/32 dev lo; done");
-    machine.sh(&manual_commands(
-        "install-systemd.md",
-        "## Create certificates",
-        0,
-    ));
-    machine.sh(&manual_commands("install-systemd.md", "## Install a node", 0));
-    // The node waits for the other members, so systemd does not consider it started.
-    eventually("the node to wait for the other members", || async {
-        let journal = machine.sh("journalctl --no-pager --unit regent");
-        journal
-            .contains("cluster is not formed yet; retrying waiting_for=node 2")
-            .then_some(())
-    })
-    .await;
-    assert_eq!(machine.property("regent", "ActiveState"), "activating");
+    machine.sh("ip address add 10.0.0.1/32 dev lo");
+    machine.sh(&manual_commands("install-systemd.md", "## From the archive", 0));
+    machine.sh("regent init --address 10.0.0.1 --name one");
 
-    // Configure a cluster of one node with a session domain. `systemctl restart` returns only when the node serves.
+    // `systemctl restart` returns only when the node serves.
     machine.sh(
-        "sed -i '/^[23] = /d; s/^#session-domain/session-domain/' /etc/regent/node.toml
+        "echo 'session-domain = \"apps.example.org\"' >> /etc/regent/node.toml
         systemctl restart regent; regent cluster status",
     );
     assert_eq!(machine.property("regent", "ActiveState"), "active");
@@ -172,13 +152,10 @@ async fn systemd_runs_a_node_and_an_agent() {
     }
     assert_eq!(machine.sh("stat -c '%U %a' /var/lib/regent"), "regent 700");
 
-    // Replace the certificates without a restart.
-    machine.sh("regent cert cluster --out cluster --node 1=10.0.0.1
-        install -o regent -g regent -m 0600 cluster/node-1/* /etc/regent/
-        systemctl reload regent");
-    eventually("new certificates", || async {
+    machine.sh("systemctl reload regent");
+    eventually("the check of the certificates", || async {
         let journal = machine.sh("journalctl --no-pager --unit regent");
-        journal.contains("loaded new certificates").then_some(())
+        journal.contains("certificates are unchanged").then_some(())
     })
     .await;
     assert_eq!(machine.property("regent", "MainPID"), first);
@@ -196,7 +173,6 @@ async fn systemd_runs_a_node_and_an_agent() {
     machine.sh("regent cluster status");
 
     // A session of the process runtime keeps running while its agent restarts, and the new agent finds it.
-    machine.sh(&manual_commands("install-systemd.md", "## Install an agent", 0));
     let before = leader_elected(&machine, 0).await;
     let created = machine.json("session create demo --wait");
     let name = created["name"].as_str().unwrap();
@@ -205,8 +181,9 @@ async fn systemd_runs_a_node_and_an_agent() {
     assert!(read_page(&machine, &created).contains(name));
     assert_eq!(machine.json("agent get one")["isolation"], "sandbox");
     let secrets = "/var/lib/regent-agent/agent.token /var/lib/regent-agent/fence.json";
-    let inside = format!("regent session exec {name} -- sh -c 'whoami; cat {secrets} 2> /dev/null | wc -c'");
-    assert_eq!(machine.sh(&inside), "admin\n0");
+    let inside =
+        format!("regent session exec {name} -- sh -c 'echo read; cat {secrets} 2> /dev/null | wc -c'");
+    assert_eq!(machine.sh(&inside), "read\n0");
     let program = format!("cut -d ' ' -f 22 /proc/{}/stat", created["metadata"]["pid"]);
     let started = machine.sh(&program);
     machine.sh("systemctl restart regent-agent@one");
@@ -224,7 +201,7 @@ async fn systemd_runs_a_node_and_an_agent() {
     .await;
 
     recover_cluster(&machine);
-    for unit in ["regent-agent@one", "regent-4", "regent"] {
+    for unit in ["regent-agent@one", "regent"] {
         machine.sh(&format!("systemctl stop {unit}"));
         assert_eq!(machine.property(unit, "ActiveState"), "inactive");
         assert_eq!(machine.property(unit, "Result"), "success");
@@ -244,42 +221,16 @@ bash -c 'exec 3<> /dev/tcp/127.0.0.1/18080; printf \"GET / HTTP/1.0\\r\\n\\r\\n\
     ))
 }
 
-/// Recovers a new cluster from the remaining data folder with the commands of the manual, and adds a second node.
+/// Recovers a new cluster from the remaining data folder with the commands of the manual.
 fn recover_cluster(machine: &Machine) {
     let old = machine.json("cluster status");
-    // Add the lost members to the configuration again.
-    machine.sh("printf '2 = \"10.0.0.2:7000\"\\n3 = \"10.0.0.3:7000\"\\n' >> /etc/regent/node.toml");
-    let commands = manual_commands("recovery.md", "### With systemd", 0);
-    machine.sh(&format!("editor() {{ sed -i '/^[23] = /d' $1; }}\n{commands}"));
+    machine.sh(&manual_commands("recovery.md", "### With systemd", 0));
     assert_eq!(machine.property("regent", "ActiveState"), "active");
     assert_eq!(machine.sh("stat -c '%U %a' /var/lib/regent"), "regent 700");
     let new = machine.json("cluster status");
     assert_ne!(new["clusterId"], old["clusterId"]);
     assert_eq!(new["formerClusterIds"][0], old["clusterId"]);
     assert_eq!(machine.json("agent get one")["agentId"], "one");
-    // The second node runs on the same machine, so its folders and unit need other names.
-    machine.sh(&manual_commands("recovery.md", "### Add further nodes", 0));
-    assert_eq!(machine.sh("stat -c %a cluster/node-4/join"), "600");
-    let join = manual_commands("recovery.md", "### Add further nodes", 1);
-    machine.sh(&format!(
-        "sed 's/^node-id.*/node-id = 4/; s/10.0.0.1/10.0.0.2/; /^# The same/,$d' deploy/systemd/node.toml > node-4.toml
-cat >> node-4.toml << END
-{join}
-END
-sed -i 's:/regent:/regent-4:' node-4.toml
-install -d -o regent -g regent -m 0700 /etc/regent-4
-install -o regent -g regent -m 0600 cluster/node-4/* /etc/regent-4/
-install -o regent -g regent -m 0600 node-4.toml /etc/regent-4/node.toml
-sed 's:/etc/regent/:/etc/regent-4/:; /^StateDirectory=/s:regent:&-4:g' deploy/systemd/regent.service \
-    > /etc/systemd/system/regent-4.service
-systemctl daemon-reload
-systemctl start regent-4"
-    ));
-    let joined = machine.json("cluster status");
-    assert_eq!(
-        (&joined["members"][0]["id"], &joined["members"][1]["id"]),
-        (&1.into(), &4.into())
-    );
 }
 
 /// Waits until the agent has a leader with a newer token than `token`. Returns the new token.

@@ -126,9 +126,14 @@ backups_reach_another_volume() {
 }
 
 second_release_uses_existing_secrets() {
-  regent cert cluster --out own --node 1=other-regent-0.other-regent,other-regent-api > /dev/null
-  kubectl create secret generic own-cluster --from-file=own/{cluster.secret,admin.token,ca/ca.pem}
-  kubectl create secret tls own-node --cert=own/node-1/node.pem --key=own/node-1/node.key
+  mkdir own
+  (
+    cd own
+    eval "$(sed -n '/^## Certificates from files/,/^###/s/^    //p' "$root/docs/reference/certificates.md")"
+    issue 1 DNS:other-regent-0.other-regent,DNS:other-regent-api,DNS:localhost,IP:127.0.0.1
+  ) 2> /dev/null
+  kubectl create secret generic own-cluster --from-file=own/{cluster.secret,admin.token,ca.pem}
+  kubectl create secret tls own-node --cert=own/node-1.pem --key=own/node-1.key
   chart install other --set nodes.replicas=1,agent.replicas=1,ingress.enabled=false \
     --set 'existingSecrets.cluster=own-cluster,existingSecrets.nodes={own-node}'
   equal "$(secrets | grep -o '^other[^ ]*')" other-regent-agent-token

@@ -1,13 +1,12 @@
 //! Faults of what a node needs: its disk, certificates, descriptors, backups, audit log, providers and store.
 
-use std::process::Command;
+use std::time::{Duration, SystemTime};
 
 use regent_harness::tls::Cluster;
-use regent_harness::{Dev, eventually, free_address, regent};
+use regent_harness::{Dev, eventually, free_address};
 use serde_json::json;
 
 use super::{healthy, named, restart, single, start};
-use crate::faults::cluster::FAKETIME;
 use crate::homes::run;
 use crate::saves::{apply, on_host};
 
@@ -52,13 +51,7 @@ async fn few_descriptors_left() {
 #[ignore = "needs root: tests/suites/run.sh problems"]
 async fn certificate_with_a_minute_left() {
     let cluster = with_tls().await;
-    let mut issue = Command::new(regent());
-    issue.args("cert node --node-id 1 --host 127.0.0.1 --days 1 --ca ca --out short".split(' '));
-    issue
-        .current_dir(cluster.file(""))
-        .env("LD_PRELOAD", FAKETIME)
-        .env("FAKETIME", "-86360");
-    assert!(issue.status().unwrap().success());
+    write_short_lived_certificate(&cluster);
     let usual = cluster.replace_node_files(0, &cluster.file("short"));
     let client = cluster.client();
     named(&client, "certificate_expiring", "node.pem").await;
@@ -94,6 +87,20 @@ async fn truncated_certificate() {
     named(&cluster.client(), "certificate_unusable", "node.pem").await;
     std::fs::write(cluster.file("node-1/node.pem"), whole).unwrap();
     healthy(&cluster.client()).await;
+}
+
+/// Writes files for node 1 into the folder `short`. The certificate expires in 40 seconds.
+fn write_short_lived_certificate(cluster: &Cluster) {
+    let ca_key = rcgen::KeyPair::from_pem(&cluster.read("ca/ca.key")).unwrap();
+    let ca = rcgen::Issuer::from_ca_cert_pem(&cluster.read("ca/ca.pem"), ca_key).unwrap();
+    let names = [regent_tls::PEER_HOST, "node-1.regent.internal", "127.0.0.1"];
+    let mut params = rcgen::CertificateParams::new(names.map(str::to_owned)).unwrap();
+    params.not_after = (SystemTime::now() + Duration::from_secs(40)).into();
+    let key = rcgen::KeyPair::generate().unwrap();
+    std::fs::create_dir(cluster.file("short")).unwrap();
+    cluster.write_secret("short/node.pem", &params.signed_by(&key, &ca).unwrap().pem());
+    cluster.write_secret("short/node.key", &key.serialize_pem());
+    cluster.write_secret("short/ca.pem", &cluster.read("ca/ca.pem"));
 }
 
 async fn with_tls() -> Cluster {

@@ -498,11 +498,4 @@ mod tests {
         let error = load(&[("max_sessions", "many")]).unwrap_err().to_string();
         assert!(error.contains("REGENT_MAX_SESSIONS"), "{error}");
     }
-
-    #[test]
-    fn example_file_for_systemd_is_valid() {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/systemd/agent.toml");
-        let config = load(Some(&file), AgentConfig::default()).unwrap();
-        assert!(config.token_file.is_some());
-    }
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use regent_types::AgentId;
 
-use crate::certificates::authority::check_host;
+use crate::certificates::check_host;
 use crate::server::advertise;
 use crate::usage_error::UsageError;
 

@@ -214,7 +214,7 @@ pub(crate) struct ServerConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dns_hook: Option<PathBuf>,
 
-    /// Certificate of this node, from `regent cert`.
+    /// Certificate of this node, from a CA that you run yourself.
     ///
     /// Requires --tls-key and --tls-ca. Renewed files are loaded without a restart, immediately after SIGHUP.
     #[arg(long, value_name = "FILE", help_heading = "TLS")]
@@ -359,7 +359,6 @@ impl<'de> Deserialize<'de> for Members {
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
 
     use super::*;
     use crate::settings::load;
@@ -396,16 +395,6 @@ mod tests {
     fn variables_set_all_but_the_internal_keys() {
         let keys = ServerConfig::keys();
         assert!(keys.contains(&"election-timeout") && !keys.contains(&"dev"));
-    }
-
-    #[test]
-    fn example_file_for_systemd_is_valid() {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/systemd/node.toml");
-        let config = load(Some(&file), ServerConfig::default()).unwrap();
-        assert_eq!(
-            (config.node_id, config.members.unwrap().0.len()),
-            (Some(NodeId(1)), 3)
-        );
     }
 
     #[test]

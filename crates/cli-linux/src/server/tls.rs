@@ -11,7 +11,7 @@ use regent_types::NodeId;
 use regent_types::keys::Keyring;
 
 use super::config::ServerConfig;
-use crate::certificates::authority::check_host;
+use crate::certificates::check_host;
 use crate::join_token::JoinToken;
 use crate::secrets;
 use crate::settings::required;
@@ -156,8 +156,8 @@ fn allow_plaintext(config: &ServerConfig) -> Result<(), UsageError> {
         if let Some(address) = address.filter(|address| !address.ip().is_loopback()) {
             return Err(UsageError(format!(
                 "{flag} {address} is not a loopback address, and without TLS this node would send secrets over the \
-                 network in plain text: set --tls-cert, --tls-key and --tls-ca (`regent cert cluster` creates the \
-                 files), or allow it with --plaintext"
+                 network in plain text: set --tls-ca and --tls-ca-key (`regent ca` creates the files), \
+                 or allow it with --plaintext"
             )));
         }
     }

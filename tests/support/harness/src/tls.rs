@@ -1,5 +1,5 @@
-//! A cluster with TLS for one test, started the way operators do it: a folder that `regent cert cluster` writes, a
-//! command for each node, and nodes that join.
+//! A cluster with certificates from files for one test: a folder with the CA and one for each node, a command for each node, and
+//! nodes that join.
 
 use std::collections::BTreeMap;
 use std::net::{TcpListener, UdpSocket};
@@ -8,13 +8,16 @@ use std::process::{Child, Command, Output, Stdio};
 
 use rand::RngExt as _;
 use regent_client::{Client, Trust};
-use regent_types::AgentId;
+use regent_tls::{Authority, CA_DAYS};
+use regent_types::keys::CertificateWithKey;
+use regent_types::{AgentId, NodeId};
 use rustix::process::Signal;
 
 use crate::{eventually, lifeline, regent, regent_command, restrict, send, timeouts};
 
 /// Range of ports, the same as in `regent dev`.
 const PORTS: std::ops::Range<u16> = 10_000..32_768;
+const CERTIFICATE_DAYS: u32 = 365;
 
 /// Nodes with certificates, in a folder of their own.
 pub struct Cluster {
@@ -41,41 +44,39 @@ impl Cluster {
             founders: nodes,
             children: BTreeMap::new(),
         };
-        cluster.make(&[]);
-        cluster
-    }
-
-    /// Runs `regent cert cluster`, also for renewal.
-    pub fn make(&self, flags: &[&str]) {
-        let mut command = Command::new(regent());
-        command
-            .args(["cert", "cluster"])
-            .args(flags)
-            .arg("--out")
-            .arg(self.folder.path());
-        for node in 1..=self.founders {
-            command.args(["--node", &format!("{node}=127.0.0.1")]);
+        let ca = Authority::create(CA_DAYS).unwrap();
+        std::fs::create_dir(cluster.file("ca")).unwrap();
+        std::fs::write(cluster.file("ca/ca.pem"), ca.certificate).unwrap();
+        cluster.write_secret("ca/ca.key", &ca.key);
+        for secret in ["cluster.secret", "admin.token"] {
+            cluster.write_secret(secret, &format!("regent_{:032x}", rand::random::<u128>()));
         }
-        let made = run(&mut command);
-        assert!(made.status.success(), "{made:?}");
+        for node in 0..nodes {
+            cluster.certify(node, CERTIFICATE_DAYS);
+        }
+        cluster
     }
 
     /// Adds a node that joins, with a certificate of the same CA.
     pub fn add(&mut self) -> usize {
         self.nodes.push(Node::new());
         let node = self.nodes.len() - 1;
-        self.certify(node);
+        self.certify(node, CERTIFICATE_DAYS);
         node
     }
 
-    pub fn certify(&self, node: usize) {
-        let id = (node + 1).to_string();
-        let made = run(Command::new(regent())
-            .args(["cert", "node", "--node-id", &id, "--host", "127.0.0.1", "--ca"])
-            .arg(self.file("ca"))
-            .arg("--out")
-            .arg(self.file(&format!("node-{id}"))));
-        assert!(made.status.success(), "{made:?}");
+    /// Writes or renews the certificate of a node.
+    pub fn certify(&self, node: usize, days: u32) {
+        let ca = CertificateWithKey {
+            certificate: self.read("ca/ca.pem"),
+            key: self.read("ca/ca.key"),
+        };
+        let id = NodeId(node as u64 + 1);
+        let issued = Authority::open(&ca).unwrap().issue_node(id, &[], days).unwrap();
+        std::fs::create_dir_all(self.file(&format!("node-{id}"))).unwrap();
+        self.write_secret(&format!("node-{id}/node.key"), &issued.key);
+        std::fs::write(self.file(&format!("node-{id}/node.pem")), issued.certificate).unwrap();
+        std::fs::write(self.file(&format!("node-{id}/ca.pem")), ca.certificate).unwrap();
     }
 
     pub fn file(&self, name: &str) -> PathBuf {
@@ -146,13 +147,12 @@ impl Cluster {
             let members: Vec<String> = founders
                 .map(|(node, id)| format!("{id}=127.0.0.1:{}", node.peer))
                 .collect();
-            let its = self.file(&format!("node-{}", node + 1));
             command
                 .args(["--members", &members.join(",")])
                 .arg("--cluster-secret-file")
-                .arg(its.join("cluster.secret"))
+                .arg(self.file("cluster.secret"))
                 .arg("--bootstrap-token-file")
-                .arg(its.join("admin.token"));
+                .arg(self.file("admin.token"));
         } else {
             command
                 .args(["--join", &self.urls()[..self.founders].join(",")])

@@ -84,7 +84,7 @@ fn explain_manual_join(cluster: Cluster, lifetime: HumanDuration) {
     let servers: Vec<String> = cluster.members.into_iter().map(|member| member.http).collect();
     let (files, tls) = if servers.iter().any(|server| server.starts_with("https://")) {
         (
-            ", and its certificate from `regent cert node`",
+            ", and its certificate",
             " --tls-cert node.pem --tls-key node.key --tls-ca ca.pem",
         )
     } else {
