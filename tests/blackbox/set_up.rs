@@ -5,10 +5,8 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use parking_lot::Mutex;
-use regent_client::{Client, Trust};
+use regent_client::{Client, Proxies, Trust};
 use regent_harness::tls::{Cluster, run, text};
 use regent_harness::{eventually, eventually_matches, lifeline, regent_command, timeouts, until};
 use regent_tls::{Authority, CA_DAYS, Credentials, HttpClientAuth, OwnIssuer};
@@ -48,6 +46,7 @@ async fn machine_joins_survives_a_rotation_and_leaves() {
         [machines.cluster.url(1)],
         None,
         Trust::from_pem(&first_ca).unwrap(),
+        Proxies::none(),
     );
     let ca = old_client.unwrap().ca().await.unwrap().unwrap();
     assert_eq!(ca.former[0].certificate, first_ca);
@@ -238,16 +237,18 @@ impl Machines {
 
     fn client_with_secret_of(&self, token: &str) -> Client {
         let tls = Trust::from_pem(&self.cluster.read("m0/ca.pem")).unwrap();
-        Client::with_tls([self.cluster.url(0)], Some(secret_of(token)), tls).unwrap()
+        Client::with_tls(
+            [self.cluster.url(0)],
+            Some(secret_of(token)),
+            tls,
+            Proxies::none(),
+        )
+        .unwrap()
     }
 }
 
-/// Returns the secret in a join token. It follows the hash of the CA and the role.
 fn secret_of(token: &str) -> String {
-    let bytes = URL_SAFE_NO_PAD
-        .decode(token.strip_prefix("regent-join-").unwrap())
-        .unwrap();
-    text(&bytes[32..]).split(' ').nth(1).unwrap().to_owned()
+    regent_tls::JoinToken::decode(token).unwrap().secret
 }
 
 /// Returns the output of a command that must succeed.

@@ -90,12 +90,25 @@ impl Client {
         token: Option<String>,
         trust: &Trust,
     ) -> Result<Self, Error> {
-        let mut client = Self::create(servers, token, || trust.client_config())?;
+        Self::with_proxies(servers, token, trust, Proxies::from_env())
+    }
+
+    /// Like [`Client::with_trust`], but ignores the proxies in the environment.
+    ///
+    /// # Errors
+    /// As for [`Client::with_trust`].
+    pub fn with_proxies<S: AsRef<str>>(
+        servers: impl IntoIterator<Item = S>,
+        token: Option<String>,
+        trust: &Trust,
+        proxies: Proxies,
+    ) -> Result<Self, Error> {
+        let mut client = Self::create(servers, token, || trust.client_config(), proxies)?;
         client.ca_file = trust.ca.as_deref().map(Arc::from);
         Ok(client)
     }
 
-    /// Creates a client with a TLS configuration of the caller.
+    /// Creates a client with the caller's TLS configuration and proxies.
     ///
     /// # Errors
     /// As for [`Client::new`].
@@ -103,14 +116,16 @@ impl Client {
         servers: impl IntoIterator<Item = S>,
         token: Option<String>,
         tls: Arc<ClientConfig>,
+        proxies: Proxies,
     ) -> Result<Self, Error> {
-        Self::create(servers, token, || Ok(tls))
+        Self::create(servers, token, || Ok(tls), proxies)
     }
 
     fn create<S: AsRef<str>>(
         servers: impl IntoIterator<Item = S>,
         token: Option<String>,
         tls: impl FnOnce() -> Result<Arc<ClientConfig>, regent_tls::Error>,
+        proxies: Proxies,
     ) -> Result<Self, Error> {
         let servers: Vec<Url> = servers
             .into_iter()
@@ -123,7 +138,6 @@ impl Client {
                 "no server URL given; pass the URL of at least one node".to_owned(),
             ));
         }
-        let proxies = Proxies::from_env();
         for server in &servers {
             proxy_of(&proxies, server)?;
         }

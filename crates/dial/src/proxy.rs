@@ -52,11 +52,16 @@ impl Proxies {
         Self::new(|name| std::env::var(name).ok())
     }
 
+    /// Returns the settings with which all connections are direct.
+    pub fn none() -> Self {
+        Self::new(|_| None)
+    }
+
     /// Reads variables through `variable`. Accepts upper-case and lower-case names.
     pub fn new(variable: impl Fn(&str) -> Option<String>) -> Self {
         let read = |name: &str| {
-            let value = variable(name).or_else(|| variable(&name.to_ascii_lowercase()));
-            value.filter(|value| !value.is_empty())
+            let values = [variable(name), variable(&name.to_ascii_lowercase())];
+            values.into_iter().flatten().find(|value| !value.is_empty())
         };
         // In a CGI program, clients can set HTTP_PROXY through the `Proxy` request header.
         let is_cgi = variable("REQUEST_METHOD").is_some();

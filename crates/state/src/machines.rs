@@ -232,7 +232,7 @@ fn may_repeat(op: &JoinMachine, joined: JoinedMachine<'_>, now: u64) -> bool {
 fn check_scope(scope: &JoinScope, op: &JoinMachine, name: Option<&AgentId>) -> Result<(), Rejection> {
     let is_allowed = match scope {
         JoinScope::Node => op.replaces.is_none(),
-        JoinScope::Agent(_) => {
+        JoinScope::Agent { .. } => {
             op.replaces.is_none()
                 && op.node.is_none()
                 && name.is_some_and(|name| scope.admits_agent(name.as_str()))
@@ -254,7 +254,8 @@ fn check_scope(scope: &JoinScope, op: &JoinMachine, name: Option<&AgentId>) -> R
 pub(crate) fn join(txn: &mut Txn<'_>, op: &JoinMachine) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
     txn.state().check_join(op, txn.now().0)?;
-    if txn.state().joined_machine(op).is_none() {
+    let is_new = txn.state().joined_machine(op).is_none();
+    if is_new {
         // Choose the name while that of the dead machine is still taken.
         let name = op.name_in(txn.state());
         let join_token = txn.state().token_by_hash(&op.token);
@@ -269,9 +270,12 @@ pub(crate) fn join(txn: &mut Txn<'_>, op: &JoinMachine) -> Applied {
             add_agent_token(txn, name, token, created_by)?;
         }
     }
-    if let Some((used, _)) = txn.state().join_token(&op.token, txn.now().0) {
-        let used = used.clone();
-        tokens::revoke(txn, &used, "used by a machine");
+    if let Some((_, scope)) = txn.state().join_token(&op.token, txn.now().0) {
+        // A machine that repeats its request must not take the place of another one.
+        let is_shared = matches!(scope, JoinScope::Agent { .. });
+        if is_new || !is_shared {
+            tokens::spend(txn, &op.token, "used by a machine");
+        }
     }
     Ok(Outcome::Done)
 }

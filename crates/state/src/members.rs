@@ -145,7 +145,7 @@ pub(crate) fn enrol(txn: &mut Txn<'_>, hash: &[u8; 32], op: &CreateToken) -> App
         )));
     }
     let made = tokens::insert(txn, op, join.created_by.clone())?;
-    tokens::revoke(txn, &join.id, &format!("used by agent {agent}"));
+    tokens::spend(txn, hash, &format!("used by agent {agent}"));
     Ok(made)
 }
 

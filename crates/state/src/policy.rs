@@ -507,7 +507,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::CreateToken(subject) => match subject {
             Subject::User(name) => admin(is_user(name), "create tokens for other users"),
             Subject::Agent(_) => operator(false, "create tokens for agents"),
-            Subject::Join(JoinScope::Agent(_)) => operator(false, "create join tokens for agents"),
+            Subject::Join(JoinScope::Agent { .. }) => operator(false, "create join tokens for agents"),
             Subject::Join(JoinScope::Node) => admin(false, "create join tokens for nodes"),
             Subject::Join(JoinScope::ReplacingNode(_) | JoinScope::ReplacingAgent(_)) => {
                 admin(false, "replace machines")

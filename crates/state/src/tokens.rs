@@ -25,6 +25,8 @@ pub(crate) mod record;
 pub const MAX_TOKENS_PER_SUBJECT: usize = 1_000;
 /// Maximum lifetime of a join token, in milliseconds.
 const MAX_JOIN_MS: u64 = 24 * 60 * 60 * 1_000;
+/// Maximum number of agents that one join token admits. Bounds the damage of a leaked one.
+const MAX_JOIN_USES: u32 = 1_000;
 /// Lifetime of the token for the root user of a node, in milliseconds.
 const ROOT_TOKEN_MS: u64 = 30 * 24 * 60 * 60 * 1_000;
 /// Time for which older tokens of an agent outlive the first connection with a new one, in milliseconds. Lets an operator restart one
@@ -308,7 +310,21 @@ fn may_create(txn: &Txn<'_>, op: &CreateToken) -> Result<(), Rejection> {
 
 /// Checks that a join token admits a node, an agent id or a prefix of ids, and that it expires.
 fn check_join_token(scope: &JoinScope, ttl_ms: Option<u64>) -> Result<(), Rejection> {
-    if let JoinScope::Agent(pattern) = scope
+    if let JoinScope::Agent { uses, .. } = scope {
+        if !(1..=MAX_JOIN_USES).contains(uses) {
+            return Err(Rejection::invalid(
+                "uses",
+                format!("must be from 1 to {MAX_JOIN_USES}"),
+            ));
+        }
+        if *uses > 1 && !scope.is_pattern() {
+            return Err(Rejection::invalid(
+                "uses",
+                "needs a prefix followed by * in `join`",
+            ));
+        }
+    }
+    if let JoinScope::Agent { pattern, .. } = scope
         && pattern != "*"
         && AgentId::new(pattern.strip_suffix('*').unwrap_or(pattern)).is_err()
     {
@@ -322,6 +338,20 @@ fn check_join_token(scope: &JoinScope, ttl_ms: Option<u64>) -> Result<(), Reject
         field: "expiresIn".to_owned(),
         message: "must be given for join tokens, and be at most 24h".to_owned(),
     })
+}
+
+/// Counts one use of a join token, and revokes it after the last.
+pub(crate) fn spend(txn: &mut Txn<'_>, hash: &[u8; 32], reason: &str) {
+    let Some(token) = txn.state().token_by_hash(hash) else {
+        return;
+    };
+    let mut token = ApiToken::clone(token);
+    if let Subject::Join(JoinScope::Agent { uses: uses @ 2.., .. }) = &mut token.subject {
+        *uses -= 1;
+        txn.put_without_event(token);
+    } else {
+        revoke(txn, &token.id, reason);
+    }
 }
 
 /// Lets the tokens of an agent expire that are older than the one with which it has connected.

@@ -8,6 +8,7 @@
 //! - [`Authority`]: creates CAs and certificates
 //! - `ca_file`: lets clients follow a rotation of the CA
 //! - `http_certificate`: second certificate of the HTTP port, for browsers
+//! - [`JoinToken`]: lets a new machine recognise the CA of its cluster
 //! - [`Trust`]: CA that clients and agents trust, and their optional client certificate
 //! - `names`: DNS names that identify nodes in certificates
 //! - `files`: PEM files and their permissions
@@ -21,6 +22,7 @@ mod error;
 mod explain;
 mod files;
 mod http_certificate;
+mod join_token;
 mod names;
 #[cfg_attr(unix, path = "permissions/unix.rs")]
 #[cfg_attr(windows, path = "permissions/windows.rs")]
@@ -40,6 +42,7 @@ pub use error::{Error, NotANodeCertificate};
 pub use explain::{explain, is_unknown_ca};
 pub use files::Files;
 pub use http_certificate::BrowserCertificate;
+pub use join_token::{JoinToken, MachineRole};
 pub use names::{PEER_HOST, is_host, node_host};
 pub use permissions::{foreign_owner, is_secret};
 pub use program::{accept_any_certificate, connect_to_program};

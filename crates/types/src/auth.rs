@@ -225,9 +225,12 @@ pub struct CreateToken {
     pub user: Option<UserName>,
     /// Create a join token, which admits one new node or agent. Value: `node`, `agent:ID`, or `agent:PREFIX*` for any
     /// agent id with this prefix. `node-replacing:NAME` and `agent-replacing:NAME` also remove a dead machine, and `console` is
-    /// for `POST /auth/link`. A join token can be used once.
+    /// for `POST /auth/link`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join: Option<String>,
+    /// Number of agents that a join token for `agent:PREFIX*` admits, up to 1,000 [default: 1].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uses: Option<u32>,
     /// Description of up to 256 bytes, shown in lists.
     #[serde(default)]
     pub description: String,
@@ -250,6 +253,10 @@ pub struct ApiToken {
     /// Secret of the token, present only in the response that creates it. It cannot be retrieved later.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
+    /// The same secret with the URLs and the CA of the cluster, for `regent join`. Present only for a join token, and only if the
+    /// nodes issue their own certificates.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub machine_token: Option<String>,
     /// User that the token authenticates; absent for tokens of agents and join tokens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<UserName>,
@@ -259,6 +266,9 @@ pub struct ApiToken {
     /// Scope of a join token, such as `node` or `agent:ID`; absent for other tokens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub join: Option<String>,
+    /// Number of agents that a join token for agents still admits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub uses: Option<u32>,
     /// Role that the token grants; absent for a join token, whose rights follow from `join`.
     #[serde(
         default,

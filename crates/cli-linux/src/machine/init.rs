@@ -17,7 +17,7 @@ use super::settings_files::AgentSettings;
 use super::systemd;
 use crate::commands::cluster::keys::{console_link, print_recovery_key};
 use crate::commands::token::JOIN_TOKEN_LIFETIME;
-use crate::join_token::{JoinToken, MachineRole};
+use crate::join_token::{self, MachineRole};
 use crate::server::first_start::{FIRST_MACHINE, FirstMachine};
 use crate::{cluster_client, input, output};
 
@@ -235,7 +235,8 @@ async fn print_secrets(layout: &Layout, goal: Goal) -> anyhow::Result<()> {
         client.servers()[0]
     ))?;
     for machine in ["second", "third"] {
-        let created = JoinToken::create(&client, MachineRole::Node, None, JOIN_TOKEN_LIFETIME).await?;
+        let request = join_token::request(MachineRole::Node, None, JOIN_TOKEN_LIFETIME);
+        let created = join_token::create(&client, &request).await?;
         let token = created
             .token
             .context("the response with a join token was lost; repeat this command")?;

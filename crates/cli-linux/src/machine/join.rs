@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
-use regent_client::Client;
+use regent_client::{Client, Proxies};
 use regent_server::key_files;
 use regent_types::machine::{JoinMachine, JoiningNode};
 use regent_types::{AgentId, Code};
@@ -15,7 +15,7 @@ use super::plan::{Goal, Plan};
 use super::settings_files::AgentSettings;
 use super::systemd;
 use crate::commands::cluster::keys::ROTATION_ADVICE;
-use crate::join_token::{JoinToken, MachineRole, VerifiedCluster};
+use crate::join_token::{self, JoinToken, MachineRole, VerifiedCluster};
 use crate::server::first_start::ADMISSION;
 use crate::usage_error::UsageError;
 use crate::{input, output};
@@ -48,12 +48,11 @@ pub(crate) struct JoinArgs {
 }
 
 pub(crate) async fn run(args: JoinArgs) -> anyhow::Result<()> {
-    let token: JoinToken = match args.token.as_str() {
-        "-" => input::read(Path::new("-"))
-            .context("cannot read the join token")?
-            .parse()?,
-        text => text.parse()?,
+    let text = match args.token.as_str() {
+        "-" => input::read(Path::new("-")).context("cannot read the join token")?,
+        text => text.to_owned(),
     };
+    let token = join_token::parse(&text)?;
     ensure!(
         token.role == MachineRole::Node || args.machine.agent().is_some(),
         UsageError("this join token admits only an agent: remove --no-agent".to_owned())
@@ -125,7 +124,7 @@ async fn join(args: &JoinArgs, token: &JoinToken, layout: &Layout, plan: &Plan) 
     }
     plan.store(layout)?;
     let joined = cluster
-        .client
+        .client(&token.urls)?
         .join_machine(&machine)
         .await
         .context("this machine has not joined yet")?;
@@ -167,13 +166,14 @@ async fn check_cluster(
     former_agent: Option<&str>,
     checks: &mut Checks,
 ) -> anyhow::Result<VerifiedCluster> {
-    let cluster = token.verify_cluster().await?;
+    let cluster = VerifiedCluster::find(token, Proxies::from_env()).await?;
+    let client = cluster.client(&token.urls)?;
     if let Some(former) = former_agent
-        && is_valid(&cluster.client, former).await?
+        && is_valid(&client, former).await?
     {
         machine.agent_token = Some(former.to_owned());
     }
-    let first = cluster.client.check_machine(machine).await.map_err(|error| match error.tls_failure() {
+    let first = client.check_machine(machine).await.map_err(|error| match error.tls_failure() {
         Some(_) => anyhow::anyhow!(
             "sent no secret, because the certificate of the node is not valid. Either the clock of this machine is wrong, or \
              another server has the address of the cluster"
@@ -181,7 +181,7 @@ async fn check_cluster(
         None => error.into(),
     })?;
     for url in &first.members {
-        let member = token.client(std::slice::from_ref(url), &cluster.ca)?;
+        let member = cluster.client(std::slice::from_ref(url))?;
         checks.check_member(url, &member, machine).await;
     }
     Ok(cluster)

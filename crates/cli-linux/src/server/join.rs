@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use regent_client::Client;
+use regent_client::{Client, Proxies};
 use regent_linux::files;
 use regent_server::{Joining, key_files};
 use regent_types::cluster::JoinResponse;
@@ -19,7 +19,7 @@ use super::first_start::ADMISSION;
 use super::tls;
 use crate::cluster_client::with_tls_hint;
 use crate::global_options::trust;
-use crate::join_token::JoinToken;
+use crate::join_token::{self, VerifiedCluster};
 use crate::secrets;
 use crate::settings::required;
 use crate::usage_error::UsageError;
@@ -148,13 +148,13 @@ async fn request_keyring(config: &ServerConfig, joining: &Joining) -> anyhow::Re
     tls::hosts(config)?;
     let http = config.advertised_http(required(config.http, "http")?)?;
     let peer = config.advertised_peer(required(config.peer, "peer")?)?;
-    let mut token: JoinToken =
-        secrets::read(required(config.join_token_file.as_deref(), "join-token-file")?)?.parse()?;
+    let file = required(config.join_token_file.as_deref(), "join-token-file")?;
+    let mut token = join_token::parse(&secrets::read(file)?)?;
     if let Some(servers) = &config.join {
         token.urls = crate::global_options::parse_urls(servers)?;
     }
-    let cluster = token.verify_cluster().await?;
-    request_admission(&cluster.client, &joining.request(&peer, &http)).await
+    let cluster = VerifiedCluster::find(&token, Proxies::from_env()).await?;
+    request_admission(&cluster.client(&token.urls)?, &joining.request(&peer, &http)).await
 }
 
 async fn request_admission(client: &Client, request: &JoinMachine) -> anyhow::Result<JoinResponse> {

@@ -39,7 +39,7 @@ pub(crate) enum Command {
     },
     /// Same as `status`.
     Members,
-    /// Create a join token for one new machine, and print how to use it.
+    /// Create a join token for a new machine, and print how to use it.
     Add(add::AddArgs),
     /// Manage the names and the certificate under which browsers reach the cluster.
     #[command(subcommand)]

@@ -91,6 +91,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 expires_in: expires_in.or(join.is_some().then_some(JOIN_TOKEN_LIFETIME)),
                 permanent,
                 join,
+                uses: None,
             };
             let token = client.create_token(&body).await?;
             if let (None, Some(at)) = (body.expires_in, token.expires_at) {

@@ -9,6 +9,7 @@ use axum::response::Response;
 use regent_state::operation::CreateToken;
 use regent_state::record::{self, JoinScope, Subject};
 use regent_state::{Operation, Permission, State};
+use regent_tls::{JoinToken, MachineRole};
 use regent_types::auth as api;
 use regent_types::{AgentId, Revision, Time, TokenId, UserName};
 use serde::Deserialize;
@@ -96,7 +97,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListTokens>) 
 /// Create a token
 ///
 /// Creates an API token for the caller or, as an admin, for another user. With `join`, creates a join token for
-/// one node (requires the role admin) or one agent (operator). The response contains the secret, which cannot
+/// one node (requires the role admin) or for agents (operator). The response contains the secret, which cannot
 /// be retrieved again. An API token ends with the token of this request, unless it is `permanent`.
 #[utoipa::path(post, path = "/api/v1/tokens", tag = "users", operation_id = "createToken",
     request_body(content = Option<api::CreateToken>, description = "Optional"),
@@ -106,8 +107,12 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
     let body: api::CreateToken = request.json_or_default()?;
     validate::word("description", &body.description)?;
     let ttl_ms = validate::span("expiresIn", body.expires_in)?;
+    let is_for_agents = body.join.as_ref().is_some_and(|join| join.starts_with("agent:"));
+    if body.uses.is_some() && !is_for_agents {
+        return Err(ApiError::field("uses", "is only for join tokens of agents"));
+    }
     let subject = match (body.join, body.user) {
-        (Some(join), None) => Subject::Join(join_scope(&join)?),
+        (Some(join), None) => Subject::Join(join_scope(&join, body.uses.unwrap_or(1))?),
         (Some(_), Some(_)) => {
             return Err(ApiError::field("join", "cannot be combined with `user`"));
         }
@@ -129,14 +134,17 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
     created_reply(&request.app, &done, secret)
 }
 
-fn join_scope(text: &str) -> Result<JoinScope> {
+fn join_scope(text: &str, uses: u32) -> Result<JoinScope> {
     let machine = |name: &str| AgentId::new(name).map_err(|error| ApiError::field("join", error.to_string()));
     match text.split_once(':') {
         None if text == "console" => Ok(JoinScope::Console),
         Some(("node-replacing", name)) => machine(name).map(JoinScope::ReplacingNode),
         Some(("agent-replacing", name)) => machine(name).map(JoinScope::ReplacingAgent),
         None if text == "node" => Ok(JoinScope::Node),
-        Some(("agent", pattern)) => Ok(JoinScope::Agent(pattern.to_owned())),
+        Some(("agent", pattern)) => Ok(JoinScope::Agent {
+            pattern: pattern.to_owned(),
+            uses,
+        }),
         _ => Err(ApiError::field(
             "join",
             "must be `node`, or `agent:` with an agent id or a prefix and `*`, such as agent:docker-*",
@@ -166,8 +174,30 @@ pub(super) fn created_reply(app: &AppState, done: &Committed, secret: String) ->
     let record = done.record::<record::ApiToken>()?;
     let latest = app.node().view();
     let mut body = view(record, &latest.state);
-    body.token = (!done.replayed).then_some(secret);
+    if !done.replayed {
+        body.machine_token = machine_token(app, &record.subject, &secret);
+        body.token = Some(secret);
+    }
     Ok(response::json(StatusCode::CREATED, done.revision, &body))
+}
+
+fn machine_token(app: &AppState, subject: &Subject, secret: &str) -> Option<String> {
+    let role = match subject {
+        Subject::Join(JoinScope::Node | JoinScope::ReplacingNode(_)) => MachineRole::Node,
+        Subject::Join(JoinScope::Agent { .. } | JoinScope::ReplacingAgent(_)) => MachineRole::Agent,
+        Subject::Join(JoinScope::Console) | Subject::User(_) | Subject::Agent(_) => return None,
+    };
+    let members = app.node().status().members.into_iter();
+    let token = JoinToken {
+        role,
+        urls: members
+            .filter(|member| member.reachable)
+            .map(|member| member.http)
+            .collect(),
+        ca_hash: regent_tls::fingerprint(&app.options().keyring()?.ca.certificate),
+        secret: secret.to_owned(),
+    };
+    Some(token.encode())
 }
 
 /// Converts an API token, without its secret. `state` provides the role of its user.
@@ -188,11 +218,16 @@ pub(super) fn view(record: &record::ApiToken, state: &State) -> api::ApiToken {
     api::ApiToken {
         id: record.id.clone(),
         token: None,
+        machine_token: None,
         user,
         agent_id,
         join: match &record.subject {
             Subject::Join(scope) => Some(scope.to_string()),
             Subject::User(_) | Subject::Agent(_) => None,
+        },
+        uses: match &record.subject {
+            Subject::Join(JoinScope::Agent { uses, .. }) => Some(*uses),
+            Subject::Join(_) | Subject::User(_) | Subject::Agent(_) => None,
         },
         role,
         description: record.description.clone(),

@@ -105,13 +105,18 @@ pub enum Subject {
     Join(JoinScope),
 }
 
-/// Scope of a join token. Each token can be used once.
+/// Scope of a join token. Only one for agents can be used more than once.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum JoinScope {
     /// Admits a node.
     Node,
-    /// Admits the agent with this id, or with this prefix if it ends with `*`.
-    Agent(String),
+    /// Admits agents.
+    Agent {
+        /// Id of the agent, or a prefix followed by `*`.
+        pattern: String,
+        /// Number of agents that it still admits, from 1.
+        uses: u32,
+    },
     /// Admits a node, and removes the dead machine with this name.
     ReplacingNode(AgentId),
     /// Admits a machine with only an agent, and removes the dead machine with this name.
@@ -125,7 +130,7 @@ impl JoinScope {
     pub fn admits_agent(&self, id: &str) -> bool {
         match self {
             Self::Node | Self::ReplacingNode(_) | Self::ReplacingAgent(_) | Self::Console => false,
-            Self::Agent(pattern) => match pattern.strip_suffix('*') {
+            Self::Agent { pattern, .. } => match pattern.strip_suffix('*') {
                 Some(prefix) => id.starts_with(prefix),
                 None => id == pattern,
             },
@@ -134,7 +139,7 @@ impl JoinScope {
 
     /// Returns true if it admits any agent with a certain prefix.
     pub fn is_pattern(&self) -> bool {
-        matches!(self, Self::Agent(pattern) if pattern.ends_with('*'))
+        matches!(self, Self::Agent { pattern, .. } if pattern.ends_with('*'))
     }
 }
 
@@ -142,7 +147,7 @@ impl fmt::Display for JoinScope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Node => f.write_str("node"),
-            Self::Agent(pattern) => write!(f, "agent:{pattern}"),
+            Self::Agent { pattern, .. } => write!(f, "agent:{pattern}"),
             Self::ReplacingNode(name) => write!(f, "node-replacing:{name}"),
             Self::ReplacingAgent(name) => write!(f, "agent-replacing:{name}"),
             Self::Console => f.write_str("console"),

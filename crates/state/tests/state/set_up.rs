@@ -71,6 +71,21 @@ fn join_token_admits_only_its_scope() {
 }
 
 #[test]
+fn token_admits_its_number_of_agents_and_counts_no_repeat() {
+    play(
+        &mut cluster(),
+        "token none join=web* ttl=1h uses=0 -> Invalid
+         token single join=web ttl=1h uses=2 -> Invalid
+         token three join=web* ttl=1h uses=3
+         join web token=three agent-token=a2 -> token a2 of agent web
+         join web token=three agent-token=a2
+         join web token=three agent-token=a3 -> token a3 of agent web-2
+         enrol a4 agent=web-3 token=three -> token.deleted
+         join web token=three agent-token=a5 -> Unauthenticated",
+    );
+}
+
+#[test]
 fn used_or_expired_token_admits_no_machine() {
     play(
         &mut cluster(),

@@ -6,7 +6,7 @@ use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, Code};
 
 use crate::commands::token::{JOIN_TOKEN_LIFETIME, print_secret};
-use crate::join_token::{JoinToken, MachineRole};
+use crate::join_token::{self, MachineRole};
 use crate::output::{self, Format};
 
 /// Number of nodes with which a cluster survives the loss of one.
@@ -18,6 +18,9 @@ pub(crate) struct AddArgs {
     /// Admit only an agent, which gets no keys of the cluster. Use this once the cluster has three nodes.
     #[arg(long)]
     agent: bool,
+    /// Admit this many machines with only an agent, such as all that start from one cloud-init file [default: 1].
+    #[arg(long, value_name = "N", requires = "agent", conflicts_with = "replace")]
+    uses: Option<u32>,
     /// Let the new machine take the place of this dead one.
     #[arg(long, value_name = "NAME")]
     replace: Option<AgentId>,
@@ -39,19 +42,22 @@ pub(super) async fn run(client: &Client, args: AddArgs, format: Format) -> anyho
         Some(dead) => role_in_place_of(client, &cluster, dead).await?,
         None => MachineRole::Node,
     };
-    let token = JoinToken::create(client, role, args.replace.as_ref(), lifetime).await?;
+    let mut request = join_token::request(role, args.replace.as_ref(), lifetime);
+    request.uses = args.uses;
+    let token = join_token::create(client, &request).await?;
 
     if issues_certificates {
-        let machine = match role {
-            MachineRole::Node => "with a node",
-            MachineRole::Agent => "with only an agent",
+        let machines = match (role, args.uses) {
+            (MachineRole::Node, _) => "one machine with a node".to_owned(),
+            (MachineRole::Agent, Some(count @ 2..)) => format!("{count} machines with only an agent"),
+            (MachineRole::Agent, _) => "one machine with only an agent".to_owned(),
         };
         let replace = args
             .replace
             .map(|dead| format!(" --replace {dead}"))
             .unwrap_or_default();
         output::note(&format!(
-            "the token below admits one machine {machine} within {lifetime}. Run there:\n  sudo regent join TOKEN{replace}"
+            "the token below admits {machines} within {lifetime}. Run there:\n  sudo regent join TOKEN{replace}"
         ));
     } else {
         explain_manual_join(cluster, lifetime);

@@ -761,7 +761,10 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             let subject = match (step.raw("user"), step.raw("agent"), step.raw("join")) {
                 (Some(name), None, None) => Subject::User(user(name)),
                 (None, Some(id), None) => Subject::Agent(agent(id)),
-                (None, None, Some(scope)) => Subject::Join(set_up::join_scope(scope)),
+                (None, None, Some(scope)) => Subject::Join(set_up::join_scope(
+                    scope,
+                    step.raw("uses").map_or(1, |text| text.parse().unwrap()),
+                )),
                 _ => panic!("one of user=, agent= and join=: {}", step.line),
             };
             let op = CreateToken {

@@ -80,13 +80,16 @@ pub(super) fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
 }
 
 /// Parses `node`, `console`, `node-replacing:NAME`, `agent-replacing:NAME` or a pattern for agents.
-pub(super) fn join_scope(text: &str) -> JoinScope {
+pub(super) fn join_scope(text: &str, uses: u32) -> JoinScope {
     match text.split_once(':') {
         Some(("node-replacing", name)) => JoinScope::ReplacingNode(agent(name)),
         Some(("agent-replacing", name)) => JoinScope::ReplacingAgent(agent(name)),
         None if text == "node" => JoinScope::Node,
         None if text == "console" => JoinScope::Console,
-        _ => JoinScope::Agent(text.to_owned()),
+        _ => JoinScope::Agent {
+            pattern: text.to_owned(),
+            uses,
+        },
     }
 }
 
