@@ -200,6 +200,8 @@ pub(crate) struct Report {
     pub(crate) http: String,
     /// Current address of the peer port. A member with a wrong one in the log receives no entries, so it cannot correct that there.
     pub(crate) peer: String,
+    /// The same for the other members, from their last reports. If all have moved, a node needs the address of only one.
+    pub(crate) other_peers: Vec<(NodeId, String)>,
     pub(crate) revision: Revision,
     /// This node's estimate of log time, in milliseconds.
     pub(crate) log_now: u64,

@@ -70,13 +70,16 @@ impl Monitor {
         self.clock.retain_members(|id| members.contains_key(&id));
     }
 
-    /// Adds the address that each member has reported to those that are known.
+    /// Adds the addresses that the members have reported to those that are known.
     pub(crate) fn add_reported_addresses(&self, members: &mut BTreeMap<NodeId, Vec<String>>) {
-        for (id, report) in &*self.reports.lock() {
+        let reports = self.reports.lock();
+        let own = reports.iter().map(|(id, report)| (id, &report.peer));
+        let of_others = reports.values().flat_map(|report| &report.other_peers);
+        for (id, peer) in own.chain(of_others.map(|(id, peer)| (id, peer))) {
             if let Some(addresses) = members.get_mut(id)
-                && !addresses.contains(&report.peer)
+                && !addresses.contains(peer)
             {
-                addresses.push(report.peer.clone());
+                addresses.push(peer.clone());
             }
         }
     }
@@ -97,10 +100,18 @@ impl Monitor {
         let log_now = self.clock.log_now();
         let wall_ms = system::wall_ms();
         let view = context.published.load();
+        let other_peers = {
+            let reports = self.reports.lock();
+            reports
+                .iter()
+                .map(|(id, report)| (*id, report.peer.clone()))
+                .collect()
+        };
         Report {
             role,
             http: context.member.http.clone(),
             peer: context.member.peer.clone(),
+            other_peers,
             revision: view.revision,
             log_now,
             wall_ms,
