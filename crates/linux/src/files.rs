@@ -12,7 +12,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
+use rustix::fs::{CWD, FallocateFlags, RenameFlags, StatVfsMountFlags, fallocate, renameat_with};
 use rustix::io::Errno;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -229,6 +229,20 @@ pub fn check_writable(folder: &Path) -> io::Result<()> {
             format!("cannot write to {}: {error}", folder.display()),
         )
     })
+}
+
+/// Fails if the file system of a folder forbids programs. Sessions could then neither run nor load what they install.
+pub fn check_executable(folder: &Path) -> io::Result<()> {
+    if rustix::fs::statvfs(folder)?
+        .f_flag
+        .contains(StatVfsMountFlags::NOEXEC)
+    {
+        return Err(io::Error::other(format!(
+            "{} is mounted with `noexec`, so programs in homes cannot run; remove that option, or use another disk",
+            folder.display()
+        )));
+    }
+    Ok(())
 }
 
 /// Returns true if [`check_writable`] fails for lack of space or inodes.

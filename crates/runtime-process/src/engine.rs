@@ -144,6 +144,12 @@ impl Engine {
             files::check_writable(&self.layout.data().join(folder))
                 .map_err(io_error("the data folder is unusable"))?;
         }
+        // A temporary cluster, such as that of `regent dev`, must also work in a /tmp with `noexec`.
+        if self.options.lifeline.is_none() {
+            for folder in [self.layout.homes(), self.layout.temporary_homes()] {
+                files::check_executable(&folder).map_err(io_error("the data folder is unusable"))?;
+            }
+        }
         if thorough && let Some(sandboxes) = &self.sandboxes {
             self.probe(sandboxes.unassigned_user())
                 .map_err(io_error("cannot run sessions in a sandbox"))?;
