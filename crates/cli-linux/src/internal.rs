@@ -11,6 +11,7 @@ use regent_linux::lifeline::{Lifeline, ProcessId};
 use regent_runtime_process::{ProcessOptions, ProcessRuntime, SandboxOptions};
 
 use crate::hold::{launcher, terminal, watchdog};
+use crate::machine::service;
 use crate::{output, tokio_runtime};
 
 #[derive(Debug, Subcommand)]
@@ -28,6 +29,8 @@ pub(crate) enum Command {
     },
     /// Start and end a sandbox, for the checks of `regent init` and `regent join`.
     CheckSandbox,
+    /// Print what a service lacks, for the same checks.
+    CheckService(service::ServiceNeeds),
     /// Print the OpenAPI document, from which the types of the web console are generated.
     Openapi,
     /// Run until `regent dev` ends. All processes of `dev` watch this one.
@@ -60,6 +63,7 @@ pub(crate) fn run(command: Command) -> ExitCode {
         #[expect(clippy::disallowed_methods, reason = "the output is a binary protocol")]
         Command::Home { folder } => exit_code(regent_saves::run(&folder, stdin(), stdout())),
         Command::CheckSandbox => exit_code(check_sandbox()),
+        Command::CheckService(needs) => exit_code(service::main(&needs)),
         Command::Openapi => match output::line(regent_server::openapi_json()) {
             Ok(()) => ExitCode::SUCCESS,
             Err(_) => ExitCode::FAILURE,

@@ -2,7 +2,7 @@
 //!
 //! They write the ordinary settings files and start the shipped units. `init` and `join` take the same steps:
 //!
-//! 1. Check the machine and the cluster, and name all that is missing (`checks`). Nothing has changed yet.
+//! 1. Check the machine and the cluster, and name all that is missing (`checks`, `service`). Nothing has changed yet.
 //! 2. Choose the secrets of the machine, and store them as its *plan* (`plan`).
 //! 3. Create the keys of a new cluster, or send the join token.
 //! 4. Write the files (`layout`, `settings_files`). The settings come last, so that no service can start before.
@@ -19,5 +19,6 @@ mod layout;
 pub(crate) mod leave;
 mod options;
 mod plan;
+pub(crate) mod service;
 mod settings_files;
 mod systemd;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
-use regent_client::Client;
+use regent_client::{Client, Proxies};
 use regent_types::Time;
 use regent_types::keys::RootLogin;
 
@@ -55,6 +55,7 @@ fn root_context(data: &Path) -> Option<Context> {
         urls,
         ca_file: Some(data.join(RootLogin::CA_FILE)),
         login: Some(login),
+        is_direct: true,
         ..Context::default()
     })
 }
@@ -183,7 +184,12 @@ pub(crate) fn client(context: &Context, token: Option<String>) -> anyhow::Result
     let cert = context.cert_file.as_ref();
     let key = context.key_file.as_ref();
     let trust = trust(context.ca_file.as_ref(), cert, key)?;
-    let client = Client::with_trust(&context.urls, token, &trust)?;
+    let proxies = if context.is_direct {
+        Proxies::none()
+    } else {
+        Proxies::from_env()
+    };
+    let client = Client::with_proxies(&context.urls, token, &trust, proxies)?;
     client.restore_members(&context.members);
     Ok(client)
 }

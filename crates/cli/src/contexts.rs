@@ -28,6 +28,9 @@ pub(crate) struct Contexts {
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Context {
+    /// Ignore proxies. True for the login of root on a node, because nodes reach each other directly.
+    #[serde(skip)]
+    pub(crate) is_direct: bool,
     pub(crate) urls: Vec<String>,
     /// Further members that have answered, and the time at which the cluster was last asked for them.
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -1,10 +1,7 @@
 //! Finds everything that a machine lacks, so that the operator can fix it in one go.
 
 use std::net::TcpListener;
-use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use regent_client::Client;
@@ -13,9 +10,10 @@ use regent_types::machine::{JoinCheck, JoinMachine};
 
 use super::layout::Layout;
 use super::options::{AgentRuntime, NodeAddresses};
-use super::systemd;
+use super::service::{self, ServiceNeeds};
+use super::systemd::{self, Unit};
+use crate::output;
 
-const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 /// Largest difference to the clock of a member. Clocks with NTP differ by milliseconds.
 const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -35,25 +33,43 @@ impl Checks {
         node: Option<&NodeAddresses>,
         agent: Option<AgentRuntime>,
     ) -> Self {
+        let mut checks = Self::of_services(layout, node.is_some(), agent);
+        if let Some(node) = node {
+            checks.open_ports(node);
+        }
+        checks
+    }
+
+    /// Adapts the units to this machine, and checks it from inside each of them.
+    pub(super) fn of_services(layout: &Layout, has_node: bool, agent: Option<AgentRuntime>) -> Self {
+        output::note("checking this machine");
         let mut checks = Self::default();
         if layout.dir.is_none() {
             checks.check_units();
         }
-        if let Some(node) = node {
-            checks.open_ports(node);
+        if !checks.failures.is_empty() {
+            return checks;
         }
-        match agent {
-            Some(AgentRuntime::Process) => checks.check_sandbox(layout),
-            Some(AgentRuntime::Docker) => {
-                if let Err(error) = UnixStream::connect(DOCKER_SOCKET) {
-                    checks.fail(format!(
-                        "cannot connect to {DOCKER_SOCKET} ({error}): install and start Docker"
-                    ));
-                }
-            }
-            None => {}
+        if has_node {
+            checks.check_service(layout, Unit::Node, None);
+        }
+        if agent.is_some() {
+            checks.check_service(layout, Unit::Agent, agent);
         }
         checks
+    }
+
+    fn check_service(&mut self, layout: &Layout, unit: Unit, runtime: Option<AgentRuntime>) {
+        let folders = match &layout.dir {
+            Some(dir) => vec![dir.clone()],
+            None => unit.folders().collect(),
+        };
+        let report = systemd::adapt(layout, unit, runtime)
+            .and_then(|()| service::inspect(layout, unit, &ServiceNeeds { runtime, folders }));
+        match report {
+            Ok(report) => report.failures.into_iter().for_each(|failure| self.fail(failure)),
+            Err(error) => self.fail(format!("{error:#}")),
+        }
     }
 
     pub(super) fn fail(&mut self, failure: String) {
@@ -77,7 +93,7 @@ impl Checks {
             self.fail(
                 "systemd does not run on this machine: use --dir, and start the services yourself".to_owned(),
             );
-        } else if let Err(error) = systemd::control(&["cat", systemd::NODE, systemd::AGENT]) {
+        } else if let Err(error) = systemd::control(&["cat", Unit::Node.name(), Unit::Agent.name()]) {
             self.fail(format!(
                 "the units are missing: install the package of Regent ({error})"
             ));
@@ -99,38 +115,6 @@ impl Checks {
                     "cannot listen on {address} ({error}): free that port, or choose another with {flag}"
                 )),
             }
-        }
-    }
-
-    fn check_sandbox(&mut self, layout: &Layout) {
-        const OTHERWISE: &str = "or use --runtime docker or --no-agent";
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let is_installed = |program| std::env::split_paths(&path).any(|folder| folder.join(program).exists());
-        if !is_installed("bwrap") || !is_installed("slirp4netns") {
-            return self.fail(format!(
-                "the sandbox needs the packages bubblewrap and slirp4netns: install them, {OTHERWISE}"
-            ));
-        }
-        // As the user of the agent, because root may create namespaces where others may not.
-        let mut probe = Command::new("/proc/self/exe");
-        probe.args(["internal", "check-sandbox"]).current_dir("/");
-        if let Some(owner) = layout.agent_data.owner {
-            probe
-                .uid(owner.user)
-                .gid(owner.group)
-                .env_clear()
-                .env("PATH", &path);
-        }
-        match probe.output() {
-            Ok(output) if output.status.success() => {}
-            Ok(output) => {
-                let error = String::from_utf8_lossy(&output.stderr);
-                self.fail(format!(
-                    "{}; {OTHERWISE}",
-                    error.trim().trim_start_matches("regent: ")
-                ));
-            }
-            Err(error) => self.fail(format!("cannot try a sandbox: {error}")),
         }
     }
 

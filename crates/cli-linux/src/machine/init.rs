@@ -11,7 +11,7 @@ use regent_types::{NodeId, Revision};
 
 use super::checks::Checks;
 use super::layout::Layout;
-use super::options::{AgentRuntime, DEFAULT_ROUTE, MachineOptions, NodeAddresses};
+use super::options::{DEFAULT_ROUTE, MachineOptions, NodeAddresses};
 use super::plan::{Goal, Plan};
 use super::settings_files::AgentSettings;
 use super::systemd;
@@ -132,9 +132,6 @@ async fn write_files(args: &InitArgs, layout: &Layout, plan: &Plan) -> anyhow::R
         .write(FIRST_MACHINE, &serde_json::to_string(&machine)?)?;
     layout.write_ca(&keyring.ca.certificate)?;
     if let Some(runtime) = args.machine.agent() {
-        if runtime == AgentRuntime::Docker {
-            systemd::allow_docker(layout)?;
-        }
         let servers = std::slice::from_ref(&addresses.advertise_http);
         layout.write_agent_files(&AgentSettings {
             id: &machine.name,

@@ -10,10 +10,10 @@ use regent_types::{AgentId, Code};
 
 use super::checks::Checks;
 use super::layout::Layout;
-use super::options::{AgentRuntime, MachineOptions};
+use super::options::MachineOptions;
 use super::plan::{Goal, Plan};
 use super::settings_files::AgentSettings;
-use super::systemd;
+use super::{service, systemd};
 use crate::commands::cluster::keys::ROTATION_ADVICE;
 use crate::join_token::{self, JoinToken, MachineRole, VerifiedCluster};
 use crate::server::first_start::ADMISSION;
@@ -106,7 +106,11 @@ async fn join(args: &JoinArgs, token: &JoinToken, layout: &Layout, plan: &Plan) 
     };
 
     let mut checks = Checks::of_machine(layout, addresses.as_ref(), args.machine.agent());
-    let cluster = check_cluster(token, &mut machine, former_agent.as_deref(), &mut checks).await;
+    let proxies = match token.role {
+        MachineRole::Node => Proxies::none(),
+        MachineRole::Agent => service::proxies_of_agent(layout),
+    };
+    let cluster = check_cluster(token, proxies, &mut machine, former_agent.as_deref(), &mut checks).await;
     if let Err(error) = &cluster {
         checks.fail(format!("{error:#}"));
     }
@@ -135,9 +139,6 @@ async fn join(args: &JoinArgs, token: &JoinToken, layout: &Layout, plan: &Plan) 
 
     layout.write_ca(&cluster.ca)?;
     if let Some((runtime, token)) = args.machine.agent().zip(machine.agent_token.as_deref()) {
-        if runtime == AgentRuntime::Docker {
-            systemd::allow_docker(layout)?;
-        }
         layout.write_agent_files(&AgentSettings {
             id: &name,
             runtime,
@@ -162,11 +163,12 @@ async fn join(args: &JoinArgs, token: &JoinToken, layout: &Layout, plan: &Plan) 
 /// Verifies the cluster, and checks this machine with each member that runs. Keeps the former agent if the cluster knows it.
 async fn check_cluster(
     token: &JoinToken,
+    proxies: Proxies,
     machine: &mut JoinMachine,
     former_agent: Option<&str>,
     checks: &mut Checks,
 ) -> anyhow::Result<VerifiedCluster> {
-    let cluster = VerifiedCluster::find(token, Proxies::from_env()).await?;
+    let cluster = VerifiedCluster::find(token, proxies).await?;
     let client = cluster.client(&token.urls)?;
     if let Some(former) = former_agent
         && is_valid(&client, former).await?

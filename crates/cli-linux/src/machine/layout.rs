@@ -5,7 +5,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{PermissionsExt as _, chown, fchown, lchown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown, fchown, lchown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -124,7 +124,7 @@ impl Layout {
 }
 
 impl Owner {
-    fn named(name: &str) -> Result<Self, UsageError> {
+    pub(super) fn named(name: &str) -> Result<Self, UsageError> {
         // `id` also knows the users of directory services, which a static program cannot look up.
         let id = |flag| {
             let output = Command::new("id").args([flag, name]).output().ok()?;
@@ -229,6 +229,21 @@ impl Folder {
             chown(&self.path, Some(owner.user), Some(owner.group))?;
         }
         Ok(())
+    }
+
+    /// Makes an existing folder a private one of its service, as systemd does with a `StateDirectory`.
+    pub(super) fn adopt(&self) -> anyhow::Result<()> {
+        let is_owned = fs::metadata(&self.path)?.uid() == self.owner.map_or(0, |owner| owner.user);
+        // A link to the top of a shared disk would otherwise close that disk to everybody else.
+        let names = self.content()?;
+        anyhow::ensure!(
+            is_owned || names.is_empty(),
+            "{0} has files, but does not belong to the service: link to an empty folder, or run `chown -R` on {0} if these are \
+             Regent's files",
+            self.path.display()
+        );
+        fs::set_permissions(&self.path, fs::Permissions::from_mode(0o700))?;
+        self.create()
     }
 
     fn lock(&self) -> anyhow::Result<File> {

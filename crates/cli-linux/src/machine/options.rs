@@ -50,6 +50,16 @@ pub(super) enum AgentRuntime {
     Docker,
 }
 
+impl AgentRuntime {
+    /// Returns the value of `--runtime`.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Process => "process",
+            Self::Docker => "docker",
+        }
+    }
+}
+
 /// The ports of a node: where it listens, and how others name them.
 pub(super) struct NodeAddresses {
     pub(super) http: SocketAddr,

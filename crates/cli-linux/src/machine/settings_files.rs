@@ -4,13 +4,14 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use regent_client::{Client, Trust};
+use regent_client::{Client, Proxies, Trust};
 use regent_types::{AgentId, NodeId};
 use rustix::fs::{Mode, OFlags};
 use serde_json::json;
 
 use super::layout::Layout;
 use super::options::{AgentRuntime, NodeAddresses};
+use super::service;
 use crate::settings::read_unchecked;
 
 const NODE: &str = "node.toml";
@@ -115,10 +116,16 @@ impl Layout {
             ca: Some(self.agent_credentials().file(CA)),
             identity: None,
         };
-        Ok(Client::with_trust(
+        let proxies = if self.node_file().exists() {
+            Proxies::none()
+        } else {
+            service::proxies_of_agent(self)
+        };
+        Ok(Client::with_proxies(
             servers.split(','),
             self.agent_token(),
             &trust,
+            proxies,
         )?)
     }
 }
