@@ -158,7 +158,8 @@ case_deb() {
   inside 'systemctl restart regent'
   inside "cmp /proc/$(property regent MainPID)/exe next/usr/bin/regent"
 
-  prints "Its sessions may keep running" inside 'dpkg --remove regent'
+  prints "stopping the sessions" inside 'dpkg --remove regent'
+  equal "$(inside 'pgrep -u regent-agent || true')" ''
   equal "$(property regent ActiveState) $(property regent-agent@one ActiveState)" "inactive inactive"
   prints "keeping /var/lib/regent;" inside 'dpkg --purge regent'
   equal "$(inside 'find /etc/systemd /etc/needrestart -name "regent*" 2> /dev/null || true')" ''
