@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use regent_client::{Client, Proxies, Trust};
-use regent_harness::tls::{Cluster, run, text};
+use regent_harness::tls::{Cluster, Node, run, text};
 use regent_harness::{eventually, eventually_matches, lifeline, regent_command, timeouts, until};
 use regent_tls::{Authority, CA_DAYS, Credentials, HttpClientAuth, OwnIssuer};
 use regent_types::keys::Keyring;
@@ -22,10 +22,8 @@ use tokio_rustls::TlsAcceptor;
 async fn machine_joins_survives_a_rotation_and_leaves() {
     let mut machines = Machines::init().await;
     let first_ca = machines.cluster.read("m0/ca.pem");
-    assert_fails(
-        &run(&mut machines.set_up(0, "init")),
-        "already belongs to a cluster",
-    );
+    let repeated = stdout_of(&run(&mut machines.set_up(0, "init")));
+    assert!(repeated.ends_with("Nothing was changed."), "{repeated}");
     for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/templates")).unwrap() {
         if let Some(name) = entry.unwrap().file_name().to_str().unwrap().strip_suffix(".yaml") {
             machines.as_root(0, &format!("template get {name}"));
@@ -37,6 +35,7 @@ async fn machine_joins_survives_a_rotation_and_leaves() {
     machines.start(1);
     machines.wait_for_voters(1, &["m0", "m1"]).await;
     assert_fails(&machines.join(2, &token), "was used or has expired");
+    assert_eq!(stdout_of(&machines.join(1, &token)), repeated);
 
     machines.as_root(0, "cluster rotate-keys");
     machines.cluster.end("m1");
@@ -54,6 +53,42 @@ async fn machine_joins_survives_a_rotation_and_leaves() {
     stdout_of(&run(&mut machines.command("leave --dir m1")));
     machines.wait_for_voters(0, &["m0"]).await;
     assert!(!machines.cluster.file("m1/node.toml").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
+async fn cluster_returns_after_all_machines_have_moved() {
+    let mut machines = Machines::init().await;
+    for machine in [1, 2] {
+        stdout_of(&machines.join(machine, &machines.as_root(0, "cluster add")));
+        machines.start(machine);
+    }
+    let all = ["m0", "m1", "m2"];
+    machines.wait_for_voters(0, &all).await;
+    for name in all {
+        machines.cluster.end(name);
+    }
+
+    machines.cluster.nodes = (0..3).map(|_| Node::with_free_ports()).collect();
+    stdout_of(&run(&mut machines.set_up(0, "init")));
+    machines.start(0);
+    let contact = format!("join 127.0.0.1:{}", machines.cluster.nodes[0].http);
+    // Each learns only the address of the first machine.
+    for machine in [1, 2] {
+        until("the first machine", || {
+            run(&mut machines.set_up(machine, &contact))
+                .status
+                .success()
+                .then_some(())
+        })
+        .await;
+    }
+    machines.start(1);
+    machines.start(2);
+    for machine in 0..3 {
+        machines.wait_for_voters(machine, &all).await;
+    }
+    machines.as_root(2, "template get shell");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,7 +8,9 @@
 //! 4. Write the files (`layout`, `settings_files`). The settings come last, so that no service can start before.
 //! 5. Start the services (`systemd`), wait until they work, and delete the plan.
 //!
-//! While the plan exists, the same command continues an interrupted run. Invariant: these commands delete no data. Files that are
+//! While the plan exists, the same command continues an interrupted run. Afterwards, it only applies new addresses (`repeat`).
+//!
+//! Invariant: these commands delete no data. Files that are
 //! in the way move into a folder `former-TIME`.
 
 mod checks;
@@ -17,8 +19,9 @@ pub(crate) mod init;
 pub(crate) mod join;
 mod layout;
 pub(crate) mod leave;
-mod options;
+pub(crate) mod options;
 mod plan;
+mod repeat;
 pub(crate) mod service;
 mod settings_files;
 mod systemd;

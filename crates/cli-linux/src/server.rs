@@ -26,6 +26,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::lifeline::Lifeline;
 use crate::machine::identity::{refuse_copied_node, watch_for_original};
+use crate::machine::options::is_own_address;
 use crate::secrets;
 use crate::settings::required;
 use crate::shutdown_signals::ShutdownSignals;
@@ -76,6 +77,12 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitCode> {
     raise_open_file_limit();
     let start = async {
         let copy_check = refuse_copied_node(&data, node).await?;
+        anyhow::ensure!(
+            is_own_address(options.peer.ip()),
+            "node {node} cannot listen on {}, because this machine does not have that address. If it has moved, run `sudo regent \
+             init --address ADDRESS`; without `regent init`, correct --http and --peer",
+            options.peer
+        );
         let server = Server::start(options)
             .await
             .with_context(|| format!("node {node} cannot start"))?;

@@ -85,6 +85,28 @@ pub(super) async fn check(
     Ok(Identity::Copy)
 }
 
+/// Returns true if one of these clients finds the node on another machine.
+pub(super) async fn runs_elsewhere(clients: &[Client], node: NodeId) -> anyhow::Result<bool> {
+    let boot = boot_id()?;
+    let deadline = Instant::now() + FORMER_BOOT_TIMEOUT;
+    loop {
+        let places = join_all(
+            clients
+                .iter()
+                .map(|client| place_of_node(client, Some(node), &boot)),
+        )
+        .await;
+        if places.contains(&Place::SurelyElsewhere) {
+            return Ok(true);
+        }
+        let is_elsewhere = places.contains(&Place::Elsewhere);
+        if !is_elsewhere || Instant::now() >= deadline {
+            return Ok(is_elsewhere);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
 /// Result of [`refuse_copied_node`] for a node that may run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CopyCheck {

@@ -14,7 +14,7 @@ use super::layout::Layout;
 use super::options::{DEFAULT_ROUTE, MachineOptions, NodeAddresses};
 use super::plan::{Goal, Plan};
 use super::settings_files::AgentSettings;
-use super::systemd;
+use super::{repeat, systemd};
 use crate::commands::cluster::keys::{console_link, print_recovery_key};
 use crate::commands::token::JOIN_TOKEN_LIFETIME;
 use crate::join_token::{self, MachineRole};
@@ -23,7 +23,8 @@ use crate::{cluster_client, input, output};
 
 const HELP: &str = "\
 The machine gets a node with TLS, a store for homes, hourly backups, an audit log and an agent.
-The command checks the machine first, and can be repeated if it fails or is interrupted.
+The command checks the machine first. Repeat it after a failure, or to give any node a new --address;
+on a machine that is set up, it prints no secrets, and says whether it has changed anything.
 Afterwards, `sudo regent ...` needs no login on this machine.
 
 Example:
@@ -69,8 +70,12 @@ pub(crate) async fn run(args: InitArgs) -> anyhow::Result<()> {
     } else {
         Goal::Create
     };
-    let plan = Plan::begin(&layout, goal)?;
-    if !layout.node_file().exists() {
+    let Some(plan) = Plan::begin(&layout, goal)? else {
+        return repeat::run(&args.machine, &layout, None).await;
+    };
+    if layout.node_file().exists() {
+        repeat::update_settings(&args.machine, &layout, None).await?;
+    } else {
         write_files(&args, &layout, &plan).await?;
     }
     systemd::start(&layout).await?;
@@ -84,6 +89,12 @@ pub(crate) async fn run(args: InitArgs) -> anyhow::Result<()> {
 async fn write_files(args: &InitArgs, layout: &Layout, plan: &Plan) -> anyhow::Result<()> {
     let mut name = args.machine.name()?;
     let addresses = args.machine.addresses(DEFAULT_ROUTE)?;
+    if !args.machine.has_address() {
+        output::note(&format!(
+            "using the address {}; if the other machines reach this one at another, run `regent init --address ADDRESS`",
+            addresses.host()
+        ));
+    }
     let origin = read_origin(args)?;
     Checks::of_machine(layout, Some(&addresses), args.machine.agent()).finish()?;
     // An interrupted run may have written the token of its new agent.

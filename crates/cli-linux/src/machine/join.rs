@@ -1,5 +1,6 @@
 //! `regent join`: adds this machine to a cluster, possibly in place of a dead one.
 
+use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
@@ -10,19 +11,20 @@ use regent_types::{AgentId, Code};
 
 use super::checks::Checks;
 use super::layout::Layout;
-use super::options::MachineOptions;
+use super::options::{HTTP_PORT, MachineOptions, is_own_address};
 use super::plan::{Goal, Plan};
+use super::repeat::{self, Contact};
 use super::settings_files::AgentSettings;
 use super::{service, systemd};
 use crate::commands::cluster::keys::ROTATION_ADVICE;
 use crate::join_token::{self, JoinToken, MachineRole, VerifiedCluster};
 use crate::server::first_start::ADMISSION;
 use crate::usage_error::UsageError;
-use crate::{input, output};
+use crate::{cluster_client, input, output};
 
 const HELP: &str = "\
 The token decides whether the machine gets a node, or only an agent. The command checks the machine
-and its connections first, and can be repeated if it fails or is interrupted.
+and its connections first. It can be repeated, and then says whether it has changed anything.
 
 Examples:
   m1$ sudo regent cluster add
@@ -32,13 +34,20 @@ Examples:
   `regent leave --force` there first.
 
   m1$ sudo regent cluster add --replace m3
-  m4$ sudo regent join TOKEN --replace m3";
+  m4$ sudo regent join TOKEN --replace m3
+
+  All machines have new addresses. Name the first one in place of a token.
+
+  m1$ sudo regent init --address 10.1.0.1
+  m2$ sudo regent join 10.1.0.1 --address 10.1.0.2";
 
 /// Flags of `regent join`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct JoinArgs {
     /// Token from `regent init` or `regent cluster add`, or `-` for standard input.
+    ///
+    /// On a machine that has joined, this can also be the new `HOST[:PORT]` of another node.
     token: String,
     #[command(flatten)]
     machine: MachineOptions,
@@ -52,18 +61,22 @@ pub(crate) async fn run(args: JoinArgs) -> anyhow::Result<()> {
         "-" => input::read(Path::new("-")).context("cannot read the join token")?,
         text => text.to_owned(),
     };
+    let layout = Layout::open(args.machine.dir.as_deref())?;
+    let Some(plan) = Plan::begin(&layout, Goal::Join)? else {
+        return run_again(&args, &layout, &text).await;
+    };
     let token = join_token::parse(&text)?;
     ensure!(
         token.role == MachineRole::Node || args.machine.agent().is_some(),
         UsageError("this join token admits only an agent: remove --no-agent".to_owned())
     );
-    let layout = Layout::open(args.machine.dir.as_deref())?;
-    let plan = Plan::begin(&layout, Goal::Join)?;
     let last_file = match token.role {
         MachineRole::Node => layout.node_file(),
         MachineRole::Agent => layout.agent_file(),
     };
-    if !last_file.exists() {
+    if last_file.exists() {
+        repeat::update_settings(&args.machine, &layout, None).await?;
+    } else {
         join(&args, &token, &layout, &plan).await?;
     }
     systemd::start(&layout).await?;
@@ -81,6 +94,52 @@ pub(crate) async fn run(args: JoinArgs) -> anyhow::Result<()> {
         }
     }
     Plan::delete(&layout)
+}
+
+/// Handles a machine that has already joined. It needs no valid token.
+async fn run_again(args: &JoinArgs, layout: &Layout, text: &str) -> anyhow::Result<()> {
+    let text = text.trim();
+    let (host, port) = match text.rsplit_once(':') {
+        Some((host, port)) if port.parse::<u16>().is_ok() && (!host.contains(':') || host.ends_with(']')) => {
+            (host, port.to_owned())
+        }
+        _ => (text, HTTP_PORT.to_string()),
+    };
+    let host = host.trim_matches(['[', ']']);
+    let contact = if JoinToken::has_prefix(text) || !regent_tls::is_host(host) {
+        Contact::Token(join_token::parse(text)?)
+    } else if host.contains(':') {
+        Contact::Url(format!("https://[{host}]:{port}"))
+    } else {
+        Contact::Url(format!("https://{host}:{port}"))
+    };
+
+    if let Contact::Token(token) = &contact {
+        ensure!(
+            token.role == MachineRole::Agent || layout.node_file().exists(),
+            UsageError(
+                "this machine has joined with only an agent, and nothing was changed. To give it a node, run `regent leave` first"
+                    .to_owned()
+            )
+        );
+    }
+    if let Some(dead) = &args.replace
+        && layout.agent_id()?.as_ref() != Some(dead)
+        && let Ok(client) = cluster_client::connect_as_root(&layout.node_data.path)
+        && let Ok(cluster) = client.cluster().await
+    {
+        ensure!(
+            !cluster
+                .members
+                .iter()
+                .any(|member| member.name.as_ref() == Some(dead)),
+            UsageError(format!(
+                "this machine is already a member, so it cannot take the place of {dead}. Nothing was changed. Use a new machine, or \
+                 run `regent leave --force` first"
+            ))
+        );
+    }
+    repeat::run(&args.machine, layout, Some(&contact)).await
 }
 
 async fn join(args: &JoinArgs, token: &JoinToken, layout: &Layout, plan: &Plan) -> anyhow::Result<()> {
@@ -168,7 +227,8 @@ async fn check_cluster(
     former_agent: Option<&str>,
     checks: &mut Checks,
 ) -> anyhow::Result<VerifiedCluster> {
-    let cluster = VerifiedCluster::find(token, proxies).await?;
+    let found = VerifiedCluster::find(token, proxies).await;
+    let cluster = found.map_err(|error| explain_own_address(token).unwrap_or(error))?;
     let client = cluster.client(&token.urls)?;
     if let Some(former) = former_agent
         && is_valid(&client, former).await?
@@ -187,6 +247,19 @@ async fn check_cluster(
         checks.check_member(url, &member, machine).await;
     }
     Ok(cluster)
+}
+
+/// Returns an error if the token names this machine. Virtual machines often share the address behind their default route.
+fn explain_own_address(token: &JoinToken) -> Option<anyhow::Error> {
+    let mut addresses = token
+        .urls
+        .iter()
+        .filter_map(|url| url.trim_start_matches("https://").parse::<SocketAddr>().ok());
+    let own = addresses.find(|address| !address.ip().is_loopback() && is_own_address(address.ip()))?;
+    Some(anyhow::anyhow!(
+        "the token names {own}, which is an address of this machine, and no node of the cluster answers there. On the machine that \
+         made the token, run `regent init --address ADDRESS` with an address that this one can reach, and then `regent cluster add`"
+    ))
 }
 
 /// Returns whether the cluster accepts an API token.

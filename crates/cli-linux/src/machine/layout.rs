@@ -11,6 +11,7 @@ use std::process::Command;
 
 use anyhow::Context as _;
 use regent_linux::files;
+use rustix::fs::{Mode, OFlags};
 
 use crate::cluster_client::SYSTEM_DATA;
 use crate::usage_error::UsageError;
@@ -157,6 +158,16 @@ impl Folder {
             files::sync_folder(&self.path)
         };
         finish().with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Reads a file. Its owner must not make root read another one through a link, or wait for a pipe.
+    pub(super) fn read(&self, name: &str) -> io::Result<String> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        io::read_to_string(File::from(rustix::fs::open(
+            self.file(name),
+            flags,
+            Mode::empty(),
+        )?))
     }
 
     /// Returns the names in the folder, except those that were set aside.

@@ -12,28 +12,33 @@ use crate::usage_error::UsageError;
 
 /// An address that only the default route leads to (RFC 5737). No packet is sent to it.
 pub(super) const DEFAULT_ROUTE: &str = "192.0.2.1:9";
+/// Default of `--http-port`.
+pub(super) const HTTP_PORT: u16 = 8000;
+const PEER_PORT: u16 = 7000;
 
-/// Settings of a new machine.
+/// Settings of a machine.
 #[derive(Debug, clap::Args)]
 pub(super) struct MachineOptions {
     /// Fixed IP address or host name at which the other machines reach this one [default: from the routing table].
+    ///
+    /// On a machine that is already set up, moves its node to this address.
     #[arg(long, value_name = "HOST")]
     address: Option<String>,
     /// Name of this machine, and ID of its agent [default: the host name].
     #[arg(long)]
     name: Option<AgentId>,
-    /// Port for the API and for agents.
-    #[arg(long, value_name = "N", default_value = "8000")]
-    http_port: NonZeroU16,
-    /// Port for the other nodes.
-    #[arg(long, value_name = "N", default_value = "7000")]
-    peer_port: NonZeroU16,
+    /// Port for the API and for agents [default: 8000].
+    #[arg(long, value_name = "N")]
+    http_port: Option<NonZeroU16>,
+    /// Port for the other nodes [default: 7000].
+    #[arg(long, value_name = "N")]
+    peer_port: Option<NonZeroU16>,
     /// Run no sessions on this machine.
     #[arg(long)]
     no_agent: bool,
-    /// Runtime of the agent.
-    #[arg(long, value_enum, default_value = "process", conflicts_with = "no_agent")]
-    runtime: AgentRuntime,
+    /// Runtime of the agent [default: process].
+    #[arg(long, value_enum, conflicts_with = "no_agent")]
+    runtime: Option<AgentRuntime>,
     /// Allow moving the homes of a former agent out of the way, if the cluster does not know it.
     #[arg(long)]
     set_aside: bool,
@@ -61,19 +66,58 @@ impl AgentRuntime {
 }
 
 /// The ports of a node: where it listens, and how others name them.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NodeAddresses {
     pub(super) http: SocketAddr,
     pub(super) peer: SocketAddr,
     pub(super) advertise_http: String,
     pub(super) advertise_peer: String,
-    /// Address of the port for browsers, which often arrive through another interface than the nodes.
-    pub(super) browsers: IpAddr,
+}
+
+impl NodeAddresses {
+    fn new(host: &str, http_port: u16, peer_port: u16) -> Result<Self, UsageError> {
+        let host = host.trim_matches(['[', ']']).to_ascii_lowercase();
+        check_host(&host).map_err(UsageError)?;
+        let listen = listen_address(&host)?;
+        let host = if host.contains(':') {
+            format!("[{host}]")
+        } else {
+            host
+        };
+        advertise::check(&host, "set --address to the address of this machine")?;
+        Ok(Self {
+            http: SocketAddr::new(listen, http_port),
+            peer: SocketAddr::new(listen, peer_port),
+            advertise_http: format!("https://{host}:{http_port}"),
+            advertise_peer: format!("{host}:{peer_port}"),
+        })
+    }
+
+    /// Returns the host at which the other nodes reach this one.
+    pub(super) fn host(&self) -> &str {
+        let address = self.advertise_peer.as_str();
+        address.rsplit_once(':').map_or(address, |(host, _)| host)
+    }
+
+    /// Returns the address of the port for browsers, which often arrive through another interface than the nodes.
+    pub(super) fn browsers(&self) -> IpAddr {
+        let listen = self.http.ip();
+        if listen.is_loopback() {
+            listen
+        } else {
+            any_address(listen)
+        }
+    }
 }
 
 impl MachineOptions {
     /// Returns the runtime of the agent, or `None` for a machine without one.
     pub(super) fn agent(&self) -> Option<AgentRuntime> {
-        if self.no_agent { None } else { Some(self.runtime) }
+        if self.no_agent {
+            None
+        } else {
+            Some(self.runtime.unwrap_or(AgentRuntime::Process))
+        }
     }
 
     /// Fails unless the operator has agreed that files of users leave their place.
@@ -101,33 +145,72 @@ impl MachineOptions {
     /// Returns the addresses of the node. Without `--address`, it uses the one from which this machine reaches `destination`.
     pub(super) fn addresses(&self, destination: &str) -> Result<NodeAddresses, UsageError> {
         let host = match &self.address {
-            Some(address) => address.trim_matches(['[', ']']).to_ascii_lowercase(),
+            Some(address) => address.clone(),
             None => source_address(destination)
                 .ok_or_else(|| {
                     UsageError("found no route that gives this machine an address: set --address".to_owned())
                 })?
                 .to_string(),
         };
-        check_host(&host).map_err(UsageError)?;
-        let listen = listen_address(&host)?;
-        let host = if host.contains(':') {
-            format!("[{host}]")
-        } else {
-            host
-        };
-        advertise::check(&host, "set --address to the address of this machine")?;
-        Ok(NodeAddresses {
-            http: SocketAddr::new(listen, self.http_port.get()),
-            peer: SocketAddr::new(listen, self.peer_port.get()),
-            advertise_http: format!("https://{host}:{}", self.http_port),
-            advertise_peer: format!("{host}:{}", self.peer_port),
-            browsers: if listen.is_loopback() {
-                listen
-            } else {
-                any_address(listen)
-            },
-        })
+        NodeAddresses::new(
+            &host,
+            self.http_port.map_or(HTTP_PORT, NonZeroU16::get),
+            self.peer_port.map_or(PEER_PORT, NonZeroU16::get),
+        )
     }
+
+    /// Returns the addresses of a node that is already set up. It keeps those that no flag changes.
+    pub(super) fn addresses_after(&self, old: &NodeAddresses) -> Result<NodeAddresses, UsageError> {
+        let host = self.address.as_deref().unwrap_or(old.host());
+        let http_port = self.http_port.map_or(old.http.port(), NonZeroU16::get);
+        let peer_port = self.peer_port.map_or(old.peer.port(), NonZeroU16::get);
+        let is_same_host = host
+            .trim_matches(['[', ']'])
+            .eq_ignore_ascii_case(old.host().trim_matches(['[', ']']));
+        // The operator may have edited the other parts.
+        if is_same_host && http_port == old.http.port() && peer_port == old.peer.port() {
+            return Ok(old.clone());
+        }
+        NodeAddresses::new(host, http_port, peer_port)
+    }
+
+    pub(super) fn has_address(&self) -> bool {
+        self.address.is_some()
+    }
+
+    /// Rejects flags that ask for another agent than the machine has.
+    pub(super) fn check_unchanged(
+        &self,
+        agent: Option<&AgentId>,
+        runtime: Option<AgentRuntime>,
+    ) -> Result<(), UsageError> {
+        let has_other_name = self.name.as_ref().zip(agent).is_some_and(|(wanted, own)| {
+            // The cluster appends a number to a name that is taken.
+            let base = own
+                .as_str()
+                .rsplit_once('-')
+                .filter(|(_, number)| number.parse::<u32>().is_ok());
+            wanted != own && base.is_none_or(|(base, _)| base != wanted.as_str())
+        });
+        let flag = if has_other_name {
+            "--name"
+        } else if self.no_agent && agent.is_some() {
+            "--no-agent"
+        } else if self.runtime.is_some() && self.runtime != runtime {
+            "--runtime"
+        } else {
+            return Ok(());
+        };
+        Err(UsageError(format!(
+            "this machine is already set up, and {flag} differs from its settings. Nothing was changed. Omit that flag, or run \
+             `regent leave` and join again"
+        )))
+    }
+}
+
+/// Returns true if a program on this machine can listen on this address.
+pub(crate) fn is_own_address(address: IpAddr) -> bool {
+    !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
 }
 
 fn source_address(destination: &str) -> Option<IpAddr> {

@@ -49,8 +49,9 @@ impl Plan {
         }
     }
 
-    /// Returns the plan of an interrupted run with this goal, or a new one. Fails if the machine belongs to a cluster.
-    pub(super) fn begin(layout: &Layout, goal: Goal) -> anyhow::Result<Self> {
+    /// Returns the plan of an interrupted run with this goal, or a new one. Returns `None` if the machine is set up.
+    pub(super) fn begin(layout: &Layout, goal: Goal) -> anyhow::Result<Option<Self>> {
+        let has_settings = layout.node_file().exists() || layout.agent_file().exists();
         let traces = [
             layout.node_file(),
             layout.agent_file(),
@@ -58,8 +59,10 @@ impl Plan {
         ];
         let trace = traces.iter().find(|path| path.exists());
         let reason = match (Self::load(layout)?, trace) {
-            (Some(plan), _) if plan.goal == goal => return Ok(plan),
-            (_, None) => return Ok(Self::new(goal)),
+            (Some(plan), _) if plan.goal == goal => return Ok(Some(plan)),
+            (_, None) => return Ok(Some(Self::new(goal))),
+            // A restore over a cluster would discard it.
+            (None, Some(_)) if has_settings && goal != Goal::Restore => return Ok(None),
             (Some(other), Some(_)) => {
                 format!(
                     "`{}` has not finished on this machine: repeat it, or give it up with `regent leave --force`",

@@ -40,7 +40,7 @@ impl Cluster {
         regent_tls::install_provider();
         let cluster = Self {
             folder: tempfile::Builder::new().prefix("regent-test-").tempdir().unwrap(),
-            nodes: (0..nodes).map(|_| Node::new()).collect(),
+            nodes: (0..nodes).map(|_| Node::with_free_ports()).collect(),
             founders: nodes,
             children: BTreeMap::new(),
         };
@@ -59,7 +59,7 @@ impl Cluster {
 
     /// Adds a node that joins, with a certificate of the same CA.
     pub fn add(&mut self) -> usize {
-        self.nodes.push(Node::new());
+        self.nodes.push(Node::with_free_ports());
         let node = self.nodes.len() - 1;
         self.certify(node, CERTIFICATE_DAYS);
         node
@@ -311,7 +311,8 @@ impl Cluster {
 }
 
 impl Node {
-    fn new() -> Self {
+    /// Reserves two free ports.
+    pub fn with_free_ports() -> Self {
         let ((http, one), (peer, two)) = (port(), port());
         Self {
             http,
