@@ -211,7 +211,7 @@ fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
         problem: None,
         is_low_on_disk: false,
         disk: None,
-        missing: BTreeSet::new(),
+        missing: None,
         is_shutting_down: false,
     }
 }
@@ -335,6 +335,9 @@ pub(crate) fn set_scheduling(
 ) -> Applied {
     txn.authorize(Permission::ScheduleAgent)?;
     let mut agent = find(txn, id)?;
+    if matches!(scheduling, Scheduling::Draining { .. }) && deadline_ms.is_some() {
+        check_not_stranded(txn.state(), id)?;
+    }
     agent.scheduling = match scheduling {
         Scheduling::Draining { .. } => Scheduling::Draining {
             deadline: deadline_ms.map(|ms| txn.now().after(ms)),
@@ -344,6 +347,23 @@ pub(crate) fn set_scheduling(
     let agent = txn.put(EventKind::AgentScheduling, agent);
     hosts::announce_drain(txn, &agent);
     Ok(agent.into())
+}
+
+/// Rejects a deadline that would stop a program which could start nowhere else until an operator installs something.
+fn check_not_stranded(state: &State, id: &AgentId) -> Result<(), Rejection> {
+    let mut stranded = state.stranded_by_drift(id);
+    stranded.retain(|one| one.session.state.sleep().is_none() && !one.session.state.is_ending());
+    let Some(first) = stranded.first() else {
+        return Ok(());
+    };
+    Err(Rejection::WrongState(cut(format!(
+        "nothing was stopped, because {} sessions could start on no other agent. Install what those lack, or hibernate these \
+         sessions first. One is {} of {}: {}",
+        stranded.len(),
+        first.session.name,
+        first.session.user,
+        first.reason
+    ))))
 }
 
 /// Accepts a connection. One without a replica name leads immediately. A replica leads if it holds the lease
@@ -703,7 +723,7 @@ pub(crate) fn health(
     epoch: Epoch,
     problem: Option<&str>,
     is_low_on_disk: bool,
-    missing: &BTreeSet<String>,
+    missing: Option<&BTreeSet<String>>,
 ) -> Applied {
     let mut agent = find_led_by(txn, id, epoch)?;
     let reason = match problem {
@@ -713,7 +733,7 @@ pub(crate) fn health(
     };
     agent.problem = problem.map(|problem| cut(problem.to_owned()));
     agent.is_low_on_disk = is_low_on_disk;
-    agent.missing.clone_from(missing);
+    agent.missing = missing.cloned();
     txn.put_with_reason(EventKind::AgentUpdated, agent, reason);
     Ok(Outcome::Done)
 }

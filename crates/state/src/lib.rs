@@ -102,6 +102,7 @@ pub use policy::Permission;
 pub use prune::{IDEMPOTENCY_RETENTION_MS, MAX_PRUNED};
 pub use restore::{LEASE_FREEZE_MS, MAX_LINEAGE, RestoreError, RestorePlan, Summary, revision_at};
 pub use sessions::find::SessionFilter;
+pub use sessions::placement::drift::{Gaps, Stranded};
 pub use state::{MAX_DELIVERABLE, State};
 pub use store::codec::{CodecError, MAX_ENCODED};
 pub use store::events::{EVENT_RETENTION_MS, Events, MAX_EVENT_BYTES, MAX_EVENTS};

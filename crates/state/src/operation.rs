@@ -371,7 +371,7 @@ pub enum Operation {
         /// See [`Agent::is_broken`](crate::record::Agent::is_broken).
         is_low_on_disk: bool,
         /// See [`Agent::missing`](crate::record::Agent::missing).
-        missing: BTreeSet<String>,
+        missing: Option<BTreeSet<String>>,
     },
     /// Records the space on the disk of an agent.
     AgentDisk {
@@ -591,7 +591,14 @@ impl Operation {
                 problem,
                 is_low_on_disk,
                 missing,
-            } => agents::health(txn, agent, *epoch, problem.as_deref(), *is_low_on_disk, missing),
+            } => agents::health(
+                txn,
+                agent,
+                *epoch,
+                problem.as_deref(),
+                *is_low_on_disk,
+                missing.as_ref(),
+            ),
             Self::AgentDisk { agent, epoch, disk } => agents::disk(txn, agent, *epoch, *disk),
             Self::HomeMeasured {
                 agent,

@@ -19,7 +19,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod loss_policy;
 pub(crate) mod options;
 pub(crate) mod overdue;
-mod placement;
+pub(crate) mod placement;
 mod quota;
 pub(crate) mod record;
 pub(crate) mod reported;

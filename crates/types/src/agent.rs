@@ -129,7 +129,7 @@ pub struct DrainStatus {
     pub homes: usize,
     /// Number of homes that are not saved, and stay on the agent.
     pub unsaved_homes: usize,
-    /// Errors and progress of up to ten homes, as text.
+    /// Up to ten texts: errors and progress of homes, and the sessions for which no other agent is found.
     pub details: Vec<String>,
 }
 
@@ -294,6 +294,9 @@ pub struct Agent {
     /// Names of the shared folders that it offers.
     #[serde(default)]
     pub folders: Vec<String>,
+    /// Equipment that other agents with its isolation have. Only in `GET /agents/{id}`, once it has looked for its programs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lacks: Option<Equipment>,
     /// Users that may have sessions on it. Without users and groups, it runs the sessions of all.
     #[serde(default)]
     pub allowed_users: Vec<UserName>,
@@ -327,6 +330,16 @@ pub struct Agent {
     /// Boot ids of the copies of its machine that the cluster refuses; absent if there is none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refused_boots: Vec<String>,
+}
+
+/// Things that an operator installs on the machine of an agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct Equipment {
+    /// Templates, for their programs or local images.
+    pub templates: Vec<crate::TemplateName>,
+    /// Names of shared folders.
+    pub folders: Vec<String>,
 }
 
 /// A connected replica of an agent.

@@ -2,10 +2,12 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use regent_client::{Client, Proxies};
 use regent_server::key_files;
+use regent_types::agent::AgentStatus;
 use regent_types::machine::{JoinMachine, JoiningNode};
 use regent_types::{AgentId, Code};
 
@@ -20,7 +22,7 @@ use crate::commands::cluster::keys::ROTATION_ADVICE;
 use crate::join_token::{self, JoinToken, MachineRole, VerifiedCluster};
 use crate::server::first_start::ADMISSION;
 use crate::usage_error::UsageError;
-use crate::{cluster_client, input, output};
+use crate::{cluster_client, commands, input, output};
 
 const HELP: &str = "\
 The token decides whether the machine gets a node, or only an agent. The command checks the machine
@@ -40,6 +42,10 @@ Examples:
 
   m1$ sudo regent init --address 10.1.0.1
   m2$ sudo regent join 10.1.0.1 --address 10.1.0.2";
+
+/// Time that a new agent has to look for the programs of the templates. It begins at its first heartbeat.
+const SOFTWARE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Flags of `regent join`.
 #[derive(Debug, clap::Args)]
@@ -82,6 +88,7 @@ pub(crate) async fn run(args: JoinArgs) -> anyhow::Result<()> {
     systemd::start(&layout).await?;
     if layout.dir.is_none() {
         output::line("This machine has joined. On a node, `sudo regent cluster status` shows the cluster.")?;
+        note_gaps(&layout).await?;
     }
     if let Some(dead) = &args.replace
         && layout.agent_id()?.as_ref() != Some(dead)
@@ -140,6 +147,28 @@ async fn run_again(args: &JoinArgs, layout: &Layout, text: &str) -> anyhow::Resu
         );
     }
     repeat::run(&args.machine, layout, Some(&contact)).await
+}
+
+/// Names the equipment that the other machines have, once the agent has looked for its own.
+async fn note_gaps(layout: &Layout) -> anyhow::Result<()> {
+    let Some(id) = layout.agent_id()? else {
+        return Ok(());
+    };
+    let client = layout.connect_as_agent()?;
+    let checked = async {
+        loop {
+            let agent = client.agent(&id).await.ok()?;
+            // An agent stays offline while a restored cluster waits.
+            if agent.lacks.is_some() || agent.status != AgentStatus::Online {
+                return Some(agent);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    if let Ok(Some(agent)) = tokio::time::timeout(SOFTWARE_TIMEOUT, checked).await {
+        commands::agent::note_gaps(&agent);
+    }
+    Ok(())
 }
 
 async fn join(args: &JoinArgs, token: &JoinToken, layout: &Layout, plan: &Plan) -> anyhow::Result<()> {

@@ -82,7 +82,7 @@ pub(crate) enum Command {
     ///
     /// Sessions with `--on-host-lost replace` move one after another, as other agents have room. If the cluster has a store,
     /// they take their files along, and homes without a session move, too. Hibernated sessions are stopped, and stay asleep.
-    /// Other sessions stay until `--deadline`.
+    /// Other sessions stay until `--deadline`. That is refused if the other agents lack the programs or folders of a session.
     Drain {
         /// ID of the agent.
         id: AgentId,
@@ -201,7 +201,11 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
     let one = |agent: Agent| output::record(format, &agent, &COLUMNS, row);
     match command {
         Command::List => output::records(format, &client.all_agents().await?, &COLUMNS, row),
-        Command::Get { id } => one(client.agent(&id).await?),
+        Command::Get { id } => {
+            let agent = client.agent(&id).await?;
+            note_gaps(&agent);
+            one(agent)
+        }
         Command::Register {
             id,
             platform,
@@ -240,7 +244,15 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         }
         Command::Cordon { id } => one(client.cordon_agent(&id).await?),
         Command::Uncordon { id } => one(client.uncordon_agent(&id).await?),
-        Command::Drain { id, deadline, wait } => one(drain(client, &id, deadline, wait).await?),
+        Command::Drain { id, deadline, wait } => {
+            let agent = drain(client, &id, deadline, wait).await?;
+            // The other formats contain these details.
+            if format == Format::Table {
+                let details = agent.drain.iter().flat_map(|drain| &drain.details);
+                details.for_each(|line| output::note(line));
+            }
+            one(agent)
+        }
         Command::Lost { id, powered_off } => one(client.declare_agent_lost(&id, powered_off).await?),
         Command::Delete { id, force } => {
             client.delete_agent(&id, force).await?;
@@ -310,6 +322,35 @@ pub async fn drain(
     }
     require_moved(client, &at_deadline).await?;
     Ok(agent)
+}
+
+/// Names the programs and shared folders that other agents have and this one lacks, with the way to add each.
+pub fn note_gaps(agent: &Agent) {
+    let Some(lacks) = &agent.lacks else {
+        return;
+    };
+    let id = &agent.agent_id;
+    if !lacks.templates.is_empty() {
+        let names: Vec<_> = lacks.templates.iter().map(|name| name.as_str()).collect();
+        let advice = if agent.platform == "process" {
+            format!(
+                "For the shipped ones, run there:\n    sudo regent template install {}",
+                names.join(" ")
+            )
+        } else {
+            "Build their images there".to_owned()
+        };
+        output::note(&format!(
+            "other machines can run the templates {}, but {id} cannot. {advice}",
+            names.join(", ")
+        ));
+    }
+    for folder in &lacks.folders {
+        output::note(&format!(
+            "other machines offer the shared folder {folder}, but {id} does not. Mount it there, add \"{folder}=PATH\" to `folders` in \
+             the settings of the agent, and restart that"
+        ));
+    }
 }
 
 /// Returns the number of sessions of an agent, including stopped ones.

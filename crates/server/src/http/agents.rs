@@ -69,7 +69,11 @@ pub(super) async fn get(
     let snapshot = request.view(read).await?;
     snapshot.authorize(Permission::ReadAgent(&id))?;
     let record = find::<record::Agent>(snapshot.state(), &id)?;
-    let body = live_views(&request, &snapshot, &[record]).await.remove(0);
+    let mut body = live_views(&request, &snapshot, &[record]).await.remove(0);
+    body.lacks = snapshot.state().gaps_of(record).map(|gaps| api::Equipment {
+        templates: gaps.templates.into_iter().cloned().collect(),
+        folders: gaps.folders.into_iter().map(str::to_owned).collect(),
+    });
     Ok(response::record(
         StatusCode::OK,
         snapshot.revision(),
@@ -162,7 +166,8 @@ pub(super) async fn uncordon(
 /// Drain an agent
 ///
 /// Assigns no new sessions to the agent. Sessions with `onHostLost: replace` move to other agents, one after another. The
-/// others may end by themselves; with a deadline, they are terminated then. Requires the role operator.
+/// others may end by themselves; with a deadline, they are terminated then. Answers 409 to a deadline if a session could move,
+/// but all other agents lack one of its programs or shared folders. Requires the role operator.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/drain", tag = "agents", operation_id = "drainAgent",
     request_body(content = Option<api::DrainAgent>, description = "Optional"),
     params(("id" = AgentId, Path, description = "Agent id"),
@@ -381,6 +386,7 @@ pub(super) fn view(record: &record::Agent, state: &regent_state::State) -> api::
             .then(|| super::save_status::drain(state, record)),
         labels: record.labels.clone(),
         folders: record.capabilities.folders.iter().cloned().collect(),
+        lacks: None,
         allowed_users,
         allowed_groups,
         senders: api::Senders { users, groups },

@@ -107,13 +107,24 @@ pub(super) fn drain(state: &State, agent: &Agent) -> DrainStatus {
             .or_else(|| home.saves.jobs.errors.values().next().cloned())?;
         Some(format!("{}: {why}", name(&home.record)))
     };
+    let stranded = state.stranded_in_drain(&agent.id).map(|one| {
+        format!(
+            "session {} can start on no other agent now: {}",
+            one.session.name, one.reason
+        )
+    });
     // An older state lists no idle homes, because they have no reason to move yet.
     let is_current = state.revision() >= agent.changed;
     DrainStatus {
         complete: is_current && agent.allocated.live() == 0 && homes.is_empty(),
         homes: homes.len(),
         unsaved_homes: state.unsaved_homes(&agent.id),
-        details: homes.iter().filter_map(describe).take(MAX_NAMED).collect(),
+        details: homes
+            .iter()
+            .filter_map(describe)
+            .chain(stranded)
+            .take(MAX_NAMED)
+            .collect(),
     }
 }
 

@@ -163,6 +163,9 @@ codes! {
          with a new one from `regent agent token {id}`";
     ReplacementsPaused, "replacements_paused", "cluster", Error, RESTART,
         "check the network between agents and nodes, and run `regent agent lost` for each machine that is lost";
+    SessionsCannotMove, "sessions_cannot_move", "agent", Error, RESTART,
+        "give another machine what it lacks; `regent agent get` shows that for each. If these sessions belong on this machine, give \
+         their template a `placement`";
     DrainUnfinished, "drain_unfinished", "agent", Warning, MAINTENANCE,
         "wait for their owners, or move or end them with `regent agent drain {id} --deadline DURATION`";
     NoIsolation, "no_isolation", "agent", Warning, NONE,

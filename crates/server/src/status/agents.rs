@@ -17,7 +17,9 @@ type Check<'a> = &'a dyn Fn(&State, &Agent) -> Option<Finding>;
 
 /// `now` is cluster time.
 pub(super) fn find(state: &State, now: u64) -> Vec<Finding> {
-    let checks: [Check<'_>; 7] = [
+    let has_drift = state.has_drift();
+    let checks: [Check<'_>; 8] = [
+        &|state, agent| if has_drift { stranded(state, agent) } else { None },
         &|_, agent| copied(agent, now),
         &offline,
         &|_, agent| without_leader(agent),
@@ -159,6 +161,20 @@ fn expiring_token(state: &State, agent: &Agent, now: u64) -> Option<Finding> {
         Some(format!("the token of {user} expires at {}{cause}", Time(end)))
     })?;
     Some(Finding::new(ProblemCode::AgentTokenExpiring, &agent.id, message))
+}
+
+fn stranded(state: &State, agent: &Agent) -> Option<Finding> {
+    let stranded = state.stranded_by_drift(&agent.id);
+    let first = stranded.first()?;
+    let message = format!(
+        "{} sessions on agent {} could start on no other one after a drain or a loss, such as {} of template {} ({})",
+        stranded.len(),
+        agent.id,
+        first.session.name,
+        first.session.template,
+        first.reason
+    );
+    Some(Finding::new(ProblemCode::SessionsCannotMove, &agent.id, message))
 }
 
 fn unfinished_drain(agent: &Agent, now: u64) -> Option<Finding> {

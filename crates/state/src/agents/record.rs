@@ -81,8 +81,8 @@ pub struct Agent {
     pub is_low_on_disk: bool,
     /// Fullest disk that its sessions use. `None` unless it can save homes, and the cluster has a store.
     pub disk: Option<Disk>,
-    /// Programs and local images that templates require, and that it does not have.
-    pub missing: BTreeSet<String>,
+    /// Programs and local images that templates require, and that it does not have. `None` until it has looked.
+    pub missing: Option<BTreeSet<String>>,
     /// True from the announced shutdown of its machine until it has started again.
     pub is_shutting_down: bool,
 }

@@ -28,6 +28,7 @@ use crate::state::State;
 use crate::store::index::load::Load;
 
 mod catalogue;
+pub(crate) mod drift;
 mod obstacle;
 
 /// Everything that a session needs from its agent.

@@ -208,3 +208,54 @@ fn session_waits_for_an_agent_with_its_programs() {
          place -> session s pending on a",
     );
 }
+
+/// Regression: a drain stopped a desktop, and only then found that no other machine had its programs.
+#[test]
+fn session_that_only_its_agent_is_equipped_for_is_stranded() {
+    let mut world = World::new();
+    let stranded = |world: &World| {
+        let all = world.state.stranded_by_drift(&"a".parse().unwrap());
+        all.iter()
+            .map(|one| one.session.name.to_string())
+            .collect::<Vec<_>>()
+    };
+    play(
+        &mut world,
+        "init
+         template editor memory=10 requires=vim
+         template data memory=10 folders=data:*
+         agent a memory=100 folders=data
+         connect a sessions=
+         health a
+         create edit template=editor replace
+         create read template=data replace
+         obey a",
+    );
+    assert!(stranded(&world).is_empty(), "one machine has no drift");
+
+    play(
+        &mut world,
+        "agent b memory=100
+         connect b sessions=
+         health b missing=vim
+         drain a deadline=1s -> 2 sessions could start on no other agent",
+    );
+    assert_eq!(stranded(&world), ["edit", "read"]);
+    let gaps = world
+        .state
+        .gaps_of(world.state.agent(&"b".parse().unwrap()).unwrap())
+        .unwrap();
+    assert_eq!(
+        (gaps.templates[0].as_str(), gaps.folders),
+        ("editor", ["data"].into())
+    );
+
+    play(&mut world, "health b");
+    assert_eq!(stranded(&world), ["read"]);
+    // An agent that is too small is no alternative, whatever it has.
+    play(
+        &mut world,
+        "agent b memory=5\n drain a deadline=1s -> agent.scheduling",
+    );
+    assert!(stranded(&world).is_empty());
+}

@@ -310,8 +310,8 @@ impl Connection {
             let agent = agent.clone();
             self.report(ReportSubject::Agent, Operation::AgentDisk { agent, epoch, disk });
         }
-        let missing = heartbeat.missing.as_ref().unwrap_or(&known.missing);
-        let missing = missing.intersection(&self.software).cloned().collect();
+        let missing = heartbeat.missing.as_ref().or(known.missing.as_ref());
+        let missing = missing.map(|names| names.intersection(&self.software).cloned().collect());
         if known.problem != problem || known.missing != missing {
             self.report(
                 ReportSubject::Agent,

@@ -4,10 +4,10 @@
 
 use regent_types::AgentId;
 
-use super::obstacle::{Obstacle, incompatibility, mismatch, missing_capacity_beside};
+use super::obstacle::{Obstacle, incompatibility, missing_capacity_beside, missing_equipment, wrong_place};
 use crate::limits::MAX_PLACEMENT_REASONS;
 use crate::policy::may_run_on;
-use crate::record::{Agent, Choices, SessionOptions, Template, Usage, User};
+use crate::record::{Agent, Choices, Needs, SessionOptions, Template, Usage, User};
 use crate::sessions::resolve;
 use crate::state::State;
 
@@ -60,6 +60,17 @@ fn lasting_obstacle<'a>(
     user: &User,
     options: &'a SessionOptions,
 ) -> Option<Obstacle<'a>> {
+    intended_obstacle(agent, template.manifest.needs, user, options)
+        .or_else(|| missing_equipment(agent, &options.placement))
+}
+
+/// Returns a lasting obstacle that no installation on the agent's machine removes.
+pub(super) fn intended_obstacle<'a>(
+    agent: &'a Agent,
+    needs: Needs,
+    user: &User,
+    options: &'a SessionOptions,
+) -> Option<Obstacle<'a>> {
     if !may_run_on(user, agent) {
         return Some(Obstacle::Reserved);
     }
@@ -69,7 +80,7 @@ fn lasting_obstacle<'a>(
     if options.is_exclusive() && agent.boot_id.is_empty() {
         return Some(Obstacle::NoWatchdog);
     }
-    incompatibility(agent, template.manifest.needs)
-        .or_else(|| mismatch(agent, &options.placement).filter(|why| !matches!(why, Obstacle::Unhealthy)))
+    incompatibility(agent, needs)
+        .or_else(|| wrong_place(agent, &options.placement))
         .or_else(|| missing_capacity_beside(agent, Usage::default(), options.reservation().into()))
 }

@@ -201,6 +201,13 @@ pub(super) fn incompatibility(agent: &Agent, needs: Needs) -> Option<Obstacle<'s
 
 /// Returns the first constraint that the agent does not meet, or else that it is unhealthy.
 pub(super) fn mismatch<'a>(agent: &'a Agent, wanted: &'a Placement) -> Option<Obstacle<'a>> {
+    wrong_place(agent, wanted)
+        .or_else(|| missing_equipment(agent, wanted))
+        .or_else(|| agent.is_broken().then_some(Obstacle::Unhealthy))
+}
+
+/// Returns the platform, region or label in which the agent differs.
+pub(super) fn wrong_place<'a>(agent: &'a Agent, wanted: &'a Placement) -> Option<Obstacle<'a>> {
     let differs = |has: &str, wanted: &'a Option<String>| wanted.as_deref().filter(|wanted| *wanted != has);
     if let Some(wanted) = differs(&agent.platform, &wanted.platform) {
         let has = &agent.platform;
@@ -218,13 +225,16 @@ pub(super) fn mismatch<'a>(agent: &'a Agent, wanted: &'a Placement) -> Option<Ob
         let has = agent.labels.get(key).map(String::as_str);
         return Some(Obstacle::Label { key, has, wanted });
     }
+    None
+}
+
+/// Returns a shared folder or a program that the agent lacks.
+pub(super) fn missing_equipment<'a>(agent: &'a Agent, wanted: &'a Placement) -> Option<Obstacle<'a>> {
     if let Some(folder) = wanted.folders.difference(&agent.capabilities.folders).next() {
         return Some(Obstacle::Folder(folder));
     }
-    if let Some(name) = wanted.software.intersection(&agent.missing).next() {
-        return Some(Obstacle::Software(name));
-    }
-    agent.is_broken().then_some(Obstacle::Unhealthy)
+    let name = wanted.software.intersection(agent.missing.as_ref()?).next()?;
+    Some(Obstacle::Software(name))
 }
 
 /// Returns which resource the agent lacks for this much more.

@@ -917,7 +917,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     epoch,
                     problem,
                     is_low_on_disk: step.flag("low-on-disk"),
-                    missing: step.raw("missing").into_iter().map(str::to_owned).collect(),
+                    missing: Some(step.raw("missing").into_iter().map(str::to_owned).collect()),
                 },
                 true,
             )
