@@ -5,6 +5,7 @@
 
 mod agents;
 mod keys;
+mod machines;
 mod members;
 mod own;
 pub(crate) mod saves;
@@ -58,6 +59,7 @@ pub(crate) fn check(app: &AppState, state: &State) {
         found.extend(regent_panics::catch(|| agents::find(state, now)).unwrap_or_default());
         found.extend(regent_panics::catch(|| sessions::find(state, now)).unwrap_or_default());
     }
+    machines::merge(state, &mut found);
     // Directly after a start, cluster time is still that of the snapshot.
     app.problems().update(found, Instant::now(), Time(wall_ms()));
 }

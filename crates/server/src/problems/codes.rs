@@ -14,8 +14,8 @@ const LOAD_PEAK: Duration = Duration::from_mins(5);
 const MAINTENANCE: Duration = Duration::from_hours(1);
 
 /// Remedy for the absent node or agent of a machine from `regent init` or `join`.
-pub(super) const MACHINE_ACTION: &str = "start the services of machine {id} and read their logs, or repair its network; if the machine \
-     or the data of its node is lost, run `regent cluster add --replace {id}`";
+pub(super) const MACHINE_ACTION: &str = "start machine {id} and its services, or repair its network; if its address has changed, run \
+     `regent init --address ADDRESS` there; if it or the data of its node is lost, run `regent cluster add --replace {id}`";
 
 /// Properties that all problems of one code share.
 pub(crate) struct Spec {
