@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_raft::Backup;
+use regent_types::Time;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::ClusterHandle;
@@ -65,7 +66,7 @@ pub(crate) async fn run(
             let result = tokio::select! {
                 never = report_hang => never,
                 () = stop.cancelled() => return,
-                result = back_up_if_due(&cluster, &schedule, grace, skips_first, &stop) => result,
+                result = back_up_if_due(&cluster, &schedule, &problems, grace, skips_first, &stop) => result,
             };
             problems.set(
                 ProblemCode::BackupFailing,
@@ -102,6 +103,7 @@ pub(crate) async fn run(
 async fn back_up_if_due(
     cluster: &ClusterHandle,
     schedule: &BackupSchedule,
+    problems: &NodeProblems,
     grace: Duration,
     skips_first: bool,
     stop: &CancellationToken,
@@ -127,6 +129,7 @@ async fn back_up_if_due(
         .await?
     };
     if let Some(newest) = newest {
+        problems.record_backup(Time(newest));
         #[expect(clippy::cast_precision_loss, reason = "seconds since 1970 are far below 2^53")]
         metrics::gauge!("regent_backup_last_success_timestamp_seconds").set((newest / 1_000) as f64);
         // A backup from the future was written before the wall clock was corrected, and does not count.
@@ -153,7 +156,9 @@ async fn back_up_if_due(
         }
         Ok(path)
     });
-    written.await.map(Some)
+    let path = written.await?;
+    problems.record_backup(Time(now));
+    Ok(Some(path))
 }
 
 async fn blocking<T: Send + 'static>(

@@ -250,22 +250,35 @@ impl ProblemTracker {
     }
 }
 
-/// Messages of the faults that only this node can observe, by the names of their codes. Clones share them.
+/// Facts that only this node can observe. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct NodeProblems(Arc<Mutex<BTreeMap<String, String>>>);
+pub(crate) struct NodeProblems {
+    /// Messages of its faults, by the names of their codes.
+    messages: Arc<Mutex<BTreeMap<String, String>>>,
+    last_backup: Arc<Mutex<Option<Time>>>,
+}
 
 impl NodeProblems {
     /// Raises a problem, or ends it with `None`.
     pub(crate) fn set(&self, code: ProblemCode, message: Option<String>) {
         let name = code.spec().name;
         match message {
-            Some(message) => self.0.lock().insert(name.to_owned(), cut(message)),
-            None => self.0.lock().remove(name),
+            Some(message) => self.messages.lock().insert(name.to_owned(), cut(message)),
+            None => self.messages.lock().remove(name),
         };
     }
 
     pub(crate) fn report(&self) -> BTreeMap<String, String> {
-        self.0.lock().clone()
+        self.messages.lock().clone()
+    }
+
+    pub(crate) fn record_backup(&self, at: Time) {
+        *self.last_backup.lock() = Some(at);
+    }
+
+    /// Returns the time of the newest backup in this node's directory.
+    pub(crate) fn last_backup(&self) -> Option<Time> {
+        *self.last_backup.lock()
     }
 }
 

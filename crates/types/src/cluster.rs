@@ -170,6 +170,9 @@ pub struct Member {
     /// Boot id of its kernel; absent if the node did not report it recently.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot_id: Option<String>,
+    /// Time of the newest scheduled backup in its directory; absent if it has none, or did not report it recently.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_backup_at: Option<Time>,
     /// Free bytes on the disk of the data directory; absent if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_free: Option<u64>,

@@ -100,7 +100,7 @@ pub(crate) enum Command {
     },
 }
 
-const COLUMNS: [&str; 12] = [
+const COLUMNS: [&str; 13] = [
     "ID",
     "ROLE",
     "VOTER",
@@ -110,6 +110,7 @@ const COLUMNS: [&str; 12] = [
     "LAG MS",
     "VERSION",
     "DISK FREE",
+    "BACKUP AGE",
     "HTTP",
     "PEER",
     "MACHINE",
@@ -127,6 +128,7 @@ fn row(m: &Member) -> Vec<String> {
         or_dash(m.lag_ms.as_ref()),
         or_dash(m.version.as_ref()),
         or_dash(disk(m).as_ref()),
+        or_dash(m.last_backup_at.map(output::age).as_ref()),
         m.http.clone(),
         m.peer.clone(),
         or_dash(m.name.as_ref()),

@@ -180,6 +180,7 @@ fn describe(app: &AppState, view: &View, problems: Vec<ClusterProblem>) -> Clust
                 since: view.state.member(&member.id).map(|known| known.since.into()),
                 disk_free: info.as_ref().and_then(|info| info.disk_free),
                 disk_total: info.as_ref().and_then(|info| info.disk_total),
+                last_backup_at: info.as_ref().and_then(|info| info.last_backup),
                 boot_id: info
                     .as_ref()
                     .map(|info| info.machine.clone())

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use regent_state::{faults, supported_level};
+use regent_types::Time;
 use serde::{Deserialize, Serialize};
 
 /// Facts that a node reports about itself.
@@ -25,6 +26,7 @@ pub(crate) struct NodeInfo {
     /// Messages of its own problems, by their codes.
     #[serde(default)]
     pub(crate) problems: BTreeMap<String, String>,
+    pub(crate) last_backup: Option<Time>,
 }
 
 impl NodeInfo {
@@ -35,6 +37,7 @@ impl NodeInfo {
             version: version(),
             machine: machine(),
             problems: BTreeMap::new(),
+            last_backup: None,
             supported_level: supported_level(),
             disk_free: disk
                 .as_ref()

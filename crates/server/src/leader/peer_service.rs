@@ -85,6 +85,7 @@ impl RequestHandler {
             NodeRequest::NodeInfo => {
                 let info = NodeInfo {
                     problems: self.problems.report(),
+                    last_backup: self.problems.last_backup(),
                     ..NodeInfo::of_this_node(self.data_dir.as_deref())
                 };
                 Ok(LeaderResponse::NodeInfo(info.to_json()))
