@@ -139,7 +139,7 @@ export function Agents() {
             : 'Loading'
         }
       />
-      {adding && <AddAgent onClose={() => setAdding(false)} />}
+      {adding && <Add onClose={() => setAdding(false)} />}
     </>
   );
 }
@@ -156,6 +156,40 @@ export function CordonButton({ agent }: { agent: Agent }) {
     >
       {isEligible ? 'Cordon' : 'Uncordon'}
     </button>
+  );
+}
+
+/** Machines of a cluster from `regent init` join with one command. */
+function Add({ onClose }: { onClose: () => void }) {
+  const hasMachines = cluster.value?.members.some((member) => member.name);
+  return hasMachines ? <AddMachine onClose={onClose} /> : <AddAgent onClose={onClose} />;
+}
+
+function AddMachine({ onClose }: { onClose: () => void }) {
+  const [command, setCommand] = useState('');
+  const submit = async ({ runtime = '' }: Record<string, string>) => {
+    const body = { join: 'agent:*', description: 'console', expiresIn: '1h' };
+    const token = await send<ApiToken>('POST', '/tokens', body);
+    setCommand(`sudo regent join ${token.machineToken}${runtime === 'docker' ? ' --runtime docker' : ''}`);
+  };
+  return (
+    <Dialog title="Add a machine" onClose={onClose}>
+      {command ? (
+        <>
+          <p>Install Regent on the new machine, and run this there. It works once, for an hour.</p>
+          <Copy text={command} label="Copy command" />
+          <footer>
+            <button type="button" class="primary" onClick={onClose}>
+              Done
+            </button>
+          </footer>
+        </>
+      ) : (
+        <Form action="Create token" submit={submit} onCancel={onClose}>
+          <Field label="Runtime" name="runtime" options={['process', 'docker']} />
+        </Form>
+      )}
+    </Dialog>
   );
 }
 

@@ -3,7 +3,7 @@
 import type { ComponentChildren } from 'preact';
 import { useEffect, useState } from 'preact/hooks';
 import { poll, send } from '../api/client';
-import type { Cluster, Member, MetricSample } from '../api/types';
+import type { Agent, Cluster, Member, MetricSample } from '../api/types';
 import { to } from '../router';
 import { stateOf } from '../session/status';
 import { cluster } from '../state/cluster';
@@ -13,7 +13,7 @@ import { loadOf, usageOf } from '../state/usage';
 import { plural } from '../text';
 import { Chart, type Point } from '../ui/chart';
 import { ask, attempt } from '../ui/dialog';
-import { Disk, Heading, Instructions, Panel, State, toneOf, Usage } from '../ui/show';
+import { Ago, Disk, Heading, Instructions, Panel, State, toneOf, Usage } from '../ui/show';
 import { type Column, Table } from '../ui/table';
 import { SESSION_STATES } from './sessions';
 
@@ -28,7 +28,7 @@ export function Overview() {
       <Heading title="Overview" note={status ? summary(status) : 'Loading'} />
       <Attention status={status} />
       <History />
-      {status && <Nodes status={status} />}
+      {status && <Machines status={status} />}
       <div class="halves">
         <SessionStates />
         <BusiestAgents />
@@ -46,7 +46,7 @@ function summary(status: Cluster): string {
 
 /** Problems that the cluster reports, and records that wait for an operator. */
 function Attention({ status }: { status: Cluster | null }) {
-  const offline = agents.all.value.filter((agent) => agent.status === 'offline');
+  const offline = agents.all.value.filter((agent) => agent.status === 'offline' && !hasProblem(agent, status));
   const failed = commands.all.value.filter((command) => command.status === 'failed');
   const waiting = sessions.all.value.filter((session) => session.state === 'pending' && !session.agentId);
   const items: ComponentChildren[] = (status?.problems ?? []).map((problem) => <Problem problem={problem} />);
@@ -97,6 +97,16 @@ function Attention({ status }: { status: Cluster | null }) {
   );
 }
 
+/** Returns true if a problem already says that this agent or its machine is offline. */
+function hasProblem(agent: Agent, status: Cluster | null): boolean {
+  const member = status?.members.find((member) => member.name === agent.agentId);
+  return (status?.problems ?? []).some(
+    ({ code, subject }) =>
+      (code === 'agent_offline' && subject === `agent/${agent.agentId}`) ||
+      (code === 'node_unreachable' && subject === `node/${member?.id}`),
+  );
+}
+
 const SEVERITIES = { error: 'Error', warning: 'Warning', info: 'Recent' };
 
 function Problem({ problem }: { problem: NonNullable<Cluster['problems']>[number] }) {
@@ -140,28 +150,73 @@ export function writes(samples: readonly MetricSample[]): Point[] {
   return points;
 }
 
-function Nodes({ status }: { status: Cluster }) {
+/** A node and an agent that share a name, or one of the two. */
+export interface Machine {
+  name: string;
+  member?: Member | undefined;
+  agent?: Agent | undefined;
+}
+
+/** Agents count as machines only in a cluster from `regent init`. Elsewhere, one may stand for a whole Kubernetes cluster. */
+export function machinesOf(members: readonly Member[], allAgents: readonly Agent[]): Machine[] {
+  const withNode = members.map((member) => ({
+    name: member.name ?? `node ${member.id}`,
+    member,
+    agent: allAgents.find((agent) => agent.agentId === member.name),
+  }));
+  if (!members.some((member) => member.name)) return withNode;
+  const others = allAgents.filter((agent) => !members.some((member) => member.name === agent.agentId));
+  return [...withNode, ...others.map((agent) => ({ name: agent.agentId, agent }))];
+}
+
+function Machines({ status }: { status: Cluster }) {
   const newest = Math.max(...status.members.map((member) => member.appliedIndex ?? 0));
-  const columns: Column<Member>[] = [
-    { title: 'Node', show: (member) => member.id, class: 'tiny' },
-    { title: 'Role', show: (member) => <State value={member.reachable ? member.role : 'unreachable'} /> },
-    { title: 'Lag', show: (member) => lag(member, newest), class: 'wide' },
-    { title: 'Disk', show: (member) => <Disk free={member.diskFree} total={member.diskTotal} />, class: 'amount' },
-    { title: 'Address', text: (member) => member.http, class: 'wide' },
-    { title: 'Version', text: (member) => member.version, class: 'wide' },
-    { title: 'Actions', show: (member) => <NodeButtons member={member} status={status} />, class: 'buttons node' },
+  const none = <span class="muted">–</span>;
+  const ofNode = (show: (member: Member) => ComponentChildren) => (machine: Machine) =>
+    machine.member ? show(machine.member) : none;
+  const columns: Column<Machine>[] = [
+    { title: 'Machine', text: ({ name, member }) => [name, member?.http.replace(/^https?:\/\//, '')], class: 'name' },
+    { title: 'Node', show: ofNode((member) => <State value={member.reachable ? member.role : 'unreachable'} />) },
+    { title: 'Agent', show: ({ agent }) => (agent ? <State value={agentState(agent)} /> : none) },
+    { title: 'Store', show: ofNode((member) => storeState(member, status) ?? none), class: 'wide' },
+    { title: 'Last backup', show: ofNode((member) => <Ago time={member.lastBackupAt} />), class: 'wide' },
+    { title: 'Lag', show: ofNode((member) => lag(member, newest)), class: 'wide short' },
+    {
+      title: 'Disk',
+      show: ofNode((member) => <Disk free={member.diskFree} total={member.diskTotal} />),
+      class: 'wide amount',
+    },
+    { title: 'Version', text: ({ member }) => member?.version, class: 'wide' },
+    {
+      title: 'Actions',
+      show: ({ member }) => member && <NodeButtons member={member} status={status} />,
+      class: 'wide buttons node',
+    },
   ];
   return (
-    <Panel title="Nodes">
+    <Panel title="Machines">
       <Table
-        label="Nodes"
-        records={status.members}
+        label="Machines"
+        records={machinesOf(status.members, agents.all.value)}
         columns={columns}
-        keyOf={(member) => `${member.id}`.padStart(20)}
+        keyOf={({ name, member }) => (member ? `${member.id}`.padStart(20) : name)}
         empty="Loading"
       />
     </Panel>
   );
+}
+
+function agentState(agent: Agent): string {
+  if (agent.problem) return 'unhealthy';
+  return agent.status === 'online' && agent.scheduling !== 'eligible' ? agent.scheduling : agent.status;
+}
+
+function storeState(member: Member, status: Cluster): ComponentChildren {
+  if (!status.homeStores?.includes(member.id)) return null;
+  const has = (code: string) =>
+    status.problems?.some((problem) => problem.code === code && problem.subject === `node/${member.id}`);
+  if (!member.reachable || has('store_offline')) return <State value="offline" />;
+  return <State value={has('store_full') ? 'unhealthy' : 'online'} />;
 }
 
 function lag(member: Member, newest: number): string {
@@ -191,7 +246,8 @@ function NodeButtons({ member, status }: { member: Member; status: Cluster }) {
           Make leader
         </button>
       )}
-      {isAdmin.value && !member.reachable && (
+      {/* The problem of a dead machine names the command that replaces it together with its agent. */}
+      {isAdmin.value && !member.reachable && !member.name && (
         <button type="button" onClick={remove} aria-label={`Remove node ${id}`}>
           Remove
         </button>
@@ -245,15 +301,7 @@ function BusiestAgents() {
         {busiest.map(({ agent, load }) => (
           <li>
             <a href={to(['agents', agent.agentId])}>{agent.agentId}</a>
-            <State
-              value={
-                agent.problem
-                  ? 'unhealthy'
-                  : agent.status === 'online' && agent.scheduling !== 'eligible'
-                    ? agent.scheduling
-                    : agent.status
-              }
-            />
+            <State value={agentState(agent)} />
             <span>{plural(usageOf(agent).sessions, 'session')}</span>
             <Usage label="Scarcest resource" used={load} total={1} text={`${Math.round(load * 100)} % reserved`} />
           </li>

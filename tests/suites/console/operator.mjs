@@ -76,7 +76,7 @@ await test('operator', async (page) => {
   await heading(page, 'Overview').waitFor();
   assert.equal(page.url(), home);
   await page.getByText('agent edge-7 is offline').waitFor();
-  await page.getByRole('table', { name: 'Nodes' }).getByText('Leader', { exact: true }).waitFor();
+  await page.getByRole('table', { name: 'Machines' }).getByText('Leader', { exact: true }).waitFor();
 
   // All pages, in both colour schemes.
   for (const name of PAGES) {
