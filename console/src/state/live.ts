@@ -56,6 +56,8 @@ const sources: Record<string, Source> = {
 /** Id of the last event that was applied. Null if all records must be read. */
 let position: string | null = null;
 let stop = new AbortController();
+/** Ends the current request for events. */
+let connection = new AbortController();
 let reloadTimer: ReturnType<typeof setTimeout> | undefined;
 
 /** Follows the cluster while a user is logged in. */
@@ -83,6 +85,11 @@ export function need(kind: keyof typeof sources): void {
   if (position) void load(source, stop.signal);
 }
 
+/** Opens the event stream again. A node that has gone silent closes nothing, so the stream would notice that only much later. */
+export function reconnect(): void {
+  connection.abort();
+}
+
 async function follow(signal: AbortSignal): Promise<void> {
   while (!signal.aborted) {
     try {
@@ -107,7 +114,8 @@ async function stream(signal: AbortSignal): Promise<void> {
     homeChanges.value = homeChanges.peek() + 1;
   }
   const headers = { 'last-event-id': position };
-  const response = await request(stale('/events'), { headers, signal });
+  connection = new AbortController();
+  const response = await request(stale('/events'), { headers, signal: AbortSignal.any([signal, connection.signal]) });
   for await (const batch of serverEvents(response.body!, SILENCE_MS)) {
     if (signal.aborted) return;
     for (const event of batch) {
