@@ -102,8 +102,8 @@ install_tools() {
       from_conda garage=2
       ;;
     set_up)
-      from_apt bubblewrap chromium curl e2fsprogs iproute2 iptables jq libfaketime libnss3-tools openssl pebble procps python3 \
-        restic slirp4netns strace systemd util-linux
+      from_apt ansible-core bubblewrap chromium curl e2fsprogs iproute2 iptables jq libfaketime libnss3-tools \
+        openssh-client openssh-server openssl pebble procps python3 python3-apt restic slirp4netns strace systemd util-linux
       ;;
     simulation) ;;
     site)

@@ -6,6 +6,7 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[2] / "support"))
 
 import browsers
+import company
 import keys
 import membership
 import obstacles
@@ -26,6 +27,13 @@ cases.main(
     membership.all_machines_lost,
     membership.restore_across_rotation,
     membership.wiped_node,
+    company.playbook,
+    company.all_machines_move,
+    company.one_machine_moves,
+    company.shared_address,
+    company.services_are_checked,
+    company.agents_share_a_token,
+    company.drift,
     keys.interrupted_rotation,
     keys.rotation,
     keys.years,

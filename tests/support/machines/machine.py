@@ -16,13 +16,11 @@ OFF_TARGET = "[Unit]\nDefaultDependencies=no\nRequires=shutdown.target\nAfter=sh
 
 
 class Machine:
-    def __init__(self, network, name, host, store_size=None, disk_size=None):
-        """`host` is the last part of the address. With `store_size`, the store gets a disk of its own."""
+    def __init__(self, network, name, host, store_size=None, disk_size=None, store_path=STORE):
+        """`host` is the last part of the address. With `store_size`, a second disk is mounted at `store_path`."""
         self.network = network
         self.name = name
-        self.host = host
-        self.address = f"{SUBNET}.{host}"
-        self.url = f"https://{self.address}:8000"
+        self.move_to(host)
         self.environment = ["PATH=/usr/sbin:/usr/bin", "HOME=/home/operator", "LANG=C.UTF-8"]
         self.folder = network.folder / name
         self.journal = network.folder / f"{name}.journal"
@@ -30,9 +28,15 @@ class Machine:
         self.is_connected = False
         self.disks = [Disk(self.folder / "disk", disk_size or DISK_SIZE, self.folder / "layers")]
         if store_size:
-            self.disks.append(Disk(self.folder / "store", store_size, self.path(STORE)))
+            self.disks.append(Disk(self.folder / "store", store_size, self.path(store_path)))
         (self.folder / "opt").symlink_to(network.shared)
         self._configure_journal()
+
+    def move_to(self, host):
+        """Sets the address for the next boot."""
+        self.host = host
+        self.address = f"{SUBNET}.{host}"
+        self.url = f"https://{self.address}:8000"
 
     def _configure_journal(self):
         """Lets the journal survive a full disk, and keep the real date like the log of the commands."""

@@ -29,10 +29,10 @@ class Network:
             ip link set lo up; ip link add switch address 02:00:00:00:01:00 type bridge
             ip address add {SUBNET}.200/24 dev switch; ip link set switch up""")
 
-    def boot(self, host=None, store_size=None, disk_size=None):
+    def boot(self, host=None, **disks):
         """Starts the next machine: m1, m2 and so on. `Machine` explains the arguments."""
         self.last_number += 1
-        return self._start(Machine(self, f"m{self.last_number}", host or self.last_number, store_size, disk_size))
+        return self._start(Machine(self, f"m{self.last_number}", host or self.last_number, **disks))
 
     @cached_property
     def laptop(self):
