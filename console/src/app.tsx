@@ -138,7 +138,11 @@ function Connection() {
   return (
     <p class={isLost ? 'connection lost' : 'connection'} role="status">
       {lostNode.value && <span>{lostNode.value}. </span>}
-      {unreachable.value ? 'No node answers, so this page may be outdated. Trying again' : cluster.value ? connected : 'Connecting'}
+      {unreachable.value
+        ? 'No node answers, so this page may be outdated. Trying again'
+        : cluster.value
+          ? connected
+          : 'Connecting'}
       {lostNode.value && (
         <button type="button" class="quiet" aria-label="Close message" onClick={() => (lostNode.value = '')}>
           ×

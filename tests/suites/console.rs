@@ -19,6 +19,12 @@ fn user_works_on_while_a_node_fails() {
 
 #[test]
 #[ignore = "needs a browser: tests/suites/run.sh console"]
+fn page_leaves_a_silent_node() {
+    run("silent_node.mjs", &["--nodes", "3"]);
+}
+
+#[test]
+#[ignore = "needs a browser: tests/suites/run.sh console"]
 fn templates_and_sessions_are_managed_in_the_page() {
     run("everyday.mjs", &["--nodes", "1"]);
 }

@@ -1,7 +1,7 @@
 import { expect, test } from 'vitest';
-import type { MetricSample, Session } from '../api/types';
+import type { Agent, Member, MetricSample, Session } from '../api/types';
 import { addUp } from '../state/usage';
-import { writes } from './overview';
+import { machinesOf, writes } from './overview';
 
 test('writes are the growth of the revision', () => {
   const sample = (time: string, revision: number) => ({ time: `2026-01-01T00:00:${time}Z`, revision }) as MetricSample;
@@ -24,4 +24,15 @@ test('paused sessions reserve no CPU, and stopped and ended ones nothing', () =>
     session('failed'),
   ]);
   expect(usage.get('a')).toEqual({ sessions: 2, stopped: 1, cpu: 0.5, memory: 2048, gpu: 2 });
+});
+
+test('a node and an agent with one name are one machine', () => {
+  const agents = [{ agentId: 'm1' }, { agentId: 'worker' }] as Agent[];
+  const rows = (members: object[]) =>
+    machinesOf(members as Member[], agents).map(({ name, member, agent }) => [name, member?.id, agent?.agentId]);
+  expect(rows([{ id: 1, name: 'm1' }])).toEqual([
+    ['m1', 1, 'm1'],
+    ['worker', undefined, 'worker'],
+  ]);
+  expect(rows([{ id: 1 }])).toEqual([['node 1', 1, undefined]]);
 });
