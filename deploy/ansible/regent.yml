@@ -1,6 +1,8 @@
 # Sets up a cluster, adds the new machines of the inventory to it, and applies new addresses.
 #
 #   ansible-playbook -i inventory.yml regent.yml
+#
+# If most machines have moved, read docs/operate/members.md, and add: -e regent_flags=--not-a-copy
 - name: Set up Regent
   hosts: regent
   become: true
@@ -11,7 +13,7 @@
     # A machine that already has a node, so that a replaced first machine creates no second cluster.
     with_node: "{{ groups.regent | map('extract', hostvars) | selectattr('settings.stat.exists') | map(attribute='inventory_hostname') }}"
     first: "{{ (with_node | list + groups.regent) | first }}"
-    flags: --name {{ inventory_hostname_short }} --address {{ regent_address }}
+    flags: --name {{ inventory_hostname_short }} --address {{ regent_address }} {{ regent_flags | default('') }}
   tasks:
     - name: Look for a node
       ansible.builtin.stat: {path: /etc/regent/node.toml}

@@ -70,9 +70,11 @@ async fn cluster_returns_after_all_machines_have_moved() {
     }
 
     machines.cluster.nodes = (0..3).map(|_| Node::with_free_ports()).collect();
-    stdout_of(&run(&mut machines.set_up(0, "init")));
+    // Regression: a clone completed the quorum of a node that was cut off from the original.
+    assert_fails(&run(&mut machines.set_up(0, "init")), "add --not-a-copy");
+    stdout_of(&run(&mut machines.set_up(0, "init --not-a-copy")));
     machines.start(0);
-    let contact = format!("join 127.0.0.1:{}", machines.cluster.nodes[0].http);
+    let contact = format!("join --not-a-copy 127.0.0.1:{}", machines.cluster.nodes[0].http);
     // Each learns only the address of the first machine.
     for machine in [1, 2] {
         until("the first machine", || {

@@ -139,10 +139,11 @@ def all_machines_move(network):
     eventually(m1.run, "journalctl -u regent | grep 'regent init --address'")
     m1.fails("regent init", "add --address")
     m2.fails(f"regent join {m1.address} --address {m2.address}", "first run `regent init --address")
-    first = m1.attempt(f"regent init --address {m1.address}")
+    first = m1.attempt(f"regent init --address {m1.address} --not-a-copy")
     assert first.returncode == 0 and f"regent join {m1.address}:8000 --address" in first.stderr, first
+    m2.fails(f"regent join {m1.address} --address {m2.address}", "add --not-a-copy")
     for machine in m2, m3:
-        assert UNCHANGED not in machine.run(f"regent join {m1.address} --address {machine.address}")
+        assert UNCHANGED not in machine.run(f"regent join {m1.address} --address {machine.address} --not-a-copy")
     worker.run(f"regent join {m1.address}")
 
     eventually(assert_healthy, *nodes)

@@ -10,6 +10,7 @@ use anyhow::{Context as _, anyhow, bail};
 use futures::future::join_all;
 use regent_client::Client;
 use regent_linux::files;
+use regent_types::cluster::Cluster;
 use regent_types::{AgentId, Code, NodeId};
 use tokio::time::{Instant, sleep};
 
@@ -85,26 +86,27 @@ pub(super) async fn check(
     Ok(Identity::Copy)
 }
 
-/// Returns true if one of these clients finds the node on another machine.
-pub(super) async fn runs_elsewhere(clients: &[Client], node: NodeId) -> anyhow::Result<bool> {
+/// Asks with each of these clients whether this machine may take the place of a node. Returns `None` if only members without a
+/// quorum answer, because the original could then be with the majority.
+pub(super) async fn check_before_move(clients: &[Client], node: NodeId) -> anyhow::Result<Option<Identity>> {
     let boot = boot_id()?;
     let deadline = Instant::now() + FORMER_BOOT_TIMEOUT;
     loop {
-        let places = join_all(
-            clients
-                .iter()
-                .map(|client| place_of_node(client, Some(node), &boot)),
-        )
-        .await;
-        if places.contains(&Place::SurelyElsewhere) {
-            return Ok(true);
+        let statuses = join_all(clients.iter().map(statuses_at_all_members))
+            .await
+            .concat();
+        match place_in(&statuses, node, &boot) {
+            Place::Here => return Ok(Some(Identity::Original)),
+            Place::Elsewhere if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            Place::Elsewhere | Place::SurelyElsewhere => return Ok(Some(Identity::Copy)),
+            Place::Nowhere => return Ok(statuses.iter().any(has_quorum).then_some(Identity::Original)),
         }
-        let is_elsewhere = places.contains(&Place::Elsewhere);
-        if !is_elsewhere || Instant::now() >= deadline {
-            return Ok(is_elsewhere);
-        }
-        sleep(POLL_INTERVAL).await;
     }
+}
+
+fn has_quorum(status: &Cluster) -> bool {
+    let voters = status.members.iter().filter(|member| member.voter);
+    status.leader.is_some() && 2 * voters.clone().filter(|member| member.reachable).count() > voters.count()
 }
 
 /// Result of [`refuse_copied_node`] for a node that may run.
@@ -171,12 +173,15 @@ pub(crate) async fn watch_for_original(data: &Path, node: NodeId, mut check: Cop
     std::future::pending().await
 }
 
-/// Asks all members, because the node on a copy would describe itself.
 async fn place_of_node(client: &Client, node: Option<NodeId>, boot: &str) -> Place {
-    let mut place = Place::Nowhere;
-    let Some(node) = node else {
-        return place;
-    };
+    match node {
+        Some(node) => place_in(&statuses_at_all_members(client).await, node, boot),
+        None => Place::Nowhere,
+    }
+}
+
+/// Asks all members, because the node on a copy would describe itself.
+async fn statuses_at_all_members(client: &Client) -> Vec<Cluster> {
     let requests = (0..client.servers().len()).map(|server| async move {
         client
             .with_single_server(server)
@@ -184,7 +189,12 @@ async fn place_of_node(client: &Client, node: Option<NodeId>, boot: &str) -> Pla
             .cluster()
             .await
     });
-    for cluster in join_all(requests).await.into_iter().flatten() {
+    join_all(requests).await.into_iter().flatten().collect()
+}
+
+fn place_in(statuses: &[Cluster], node: NodeId, boot: &str) -> Place {
+    let mut place = Place::Nowhere;
+    for cluster in statuses {
         let member = cluster
             .members
             .iter()

@@ -40,8 +40,8 @@ Examples:
 
   All machines have new addresses. Name the first one in place of a token.
 
-  m1$ sudo regent init --address 10.1.0.1
-  m2$ sudo regent join 10.1.0.1 --address 10.1.0.2";
+  m1$ sudo regent init --address 10.1.0.1 --not-a-copy
+  m2$ sudo regent join 10.1.0.1 --address 10.1.0.2 --not-a-copy";
 
 /// Time that a new agent has to look for the programs of the templates. It begins at its first heartbeat.
 const SOFTWARE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -245,7 +245,7 @@ impl Folder {
     /// Makes an existing folder a private one of its service, as systemd does with a `StateDirectory`.
     pub(super) fn adopt(&self) -> anyhow::Result<()> {
         let is_owned = fs::metadata(&self.path)?.uid() == self.owner.map_or(0, |owner| owner.user);
-        // A link to the top of a shared disk would otherwise close that disk to everybody else.
+        // A link to the top of a shared disk would otherwise close that disk to its other users.
         let names = self.content()?;
         anyhow::ensure!(
             is_owned || names.is_empty(),

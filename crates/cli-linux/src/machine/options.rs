@@ -24,6 +24,11 @@ pub(super) struct MachineOptions {
     /// On a machine that is already set up, moves its node to this address.
     #[arg(long, value_name = "HOST")]
     address: Option<String>,
+    /// Confirm that no copy of this machine runs elsewhere. A move needs this while the other nodes have no quorum.
+    ///
+    /// Otherwise the cluster can get two leaders, and lose the writes of one.
+    #[arg(long)]
+    pub(super) not_a_copy: bool,
     /// Name of this machine, and ID of its agent [default: the host name].
     #[arg(long)]
     name: Option<AgentId>,

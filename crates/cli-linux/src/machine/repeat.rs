@@ -15,7 +15,7 @@ use regent_types::keys::RootLogin;
 use regent_types::{Code, NodeId};
 
 use super::checks::Checks;
-use super::identity;
+use super::identity::{self, Identity};
 use super::layout::Layout;
 use super::options::{MachineOptions, NodeAddresses, is_own_address};
 use super::systemd::{self, Unit};
@@ -127,7 +127,7 @@ async fn update_node(
     );
     let has_moved = new != old;
     if has_moved {
-        refuse_copy(layout, node, contact).await?;
+        refuse_copy(options, layout, node, contact).await?;
     }
 
     // A node that has never started gets the members from its admission.
@@ -161,8 +161,13 @@ async fn update_node(
     Ok(true)
 }
 
-/// Fails if the node runs on another machine, of which this one is then a copy.
-async fn refuse_copy(layout: &Layout, node: NodeId, contact: &[String]) -> anyhow::Result<()> {
+/// Fails if the node runs on another machine, of which this one is then a copy, or if no quorum can rule that out.
+async fn refuse_copy(
+    options: &MachineOptions,
+    layout: &Layout,
+    node: NodeId,
+    contact: &[String],
+) -> anyhow::Result<()> {
     // A node that has never served has no login, and no copy.
     let Some(mut login) = read_root_login(layout) else {
         return Ok(());
@@ -178,12 +183,18 @@ async fn refuse_copy(layout: &Layout, node: NodeId, contact: &[String]) -> anyho
     if let Some(token) = layout.agent_token() {
         clients.push(clients[0].with_token(&token)?);
     }
-    ensure!(
-        !identity::runs_elsewhere(&clients, node).await?,
-        "node {node} answers from another machine, so this one is a copy of it, and nothing was changed. Run `regent leave` here, and \
-         then `regent join` with a new token"
-    );
-    Ok(())
+    match identity::check_before_move(&clients, node).await? {
+        Some(Identity::Original) => Ok(()),
+        None if options.not_a_copy => Ok(()),
+        None => bail!(
+            "no majority of the nodes answers, so none can tell this machine from a copy of it. Nothing was changed. If it is no \
+             clone or snapshot of a machine that may still run, add --not-a-copy"
+        ),
+        Some(Identity::Copy) => bail!(
+            "node {node} answers from another machine, so this one is a copy of it, and nothing was changed. Run `regent leave` here, \
+             and then `regent join` with a new token"
+        ),
+    }
 }
 
 /// Returns the setting `members` with which a node reaches its contact, or `None` if the two are connected.
@@ -289,7 +300,7 @@ async fn start(layout: &Layout) -> anyhow::Result<()> {
     }
     output::note(&format!(
         "warning: the node runs, but reaches no majority of the others. If they have moved too, run on each:\n    \
-         sudo regent join {} --address ADDRESS",
+         sudo regent join {} --address ADDRESS --not-a-copy",
         addresses.advertise_http.trim_start_matches("https://")
     ));
     Ok(())
