@@ -214,6 +214,8 @@ def services_are_checked(network):
     machine.fails("regent init", "nothing was changed", "link to a missing folder")
     machine.run(f"mkdir -m 700 {SECOND_DISK}/private; mkdir {SECOND_DISK}/private/agent")
     machine.fails("regent init", "nothing was changed", "Permission denied")
+    machine.run(f"chmod 1777 {SECOND_DISK}/private")
+    machine.fails("regent init", "nothing was changed", "other users than root can change")
     machine.run(f"chmod 755 {SECOND_DISK}/private; mount -o remount,bind,noexec {SECOND_DISK}")
     machine.fails("regent init", "nothing was changed", "noexec")
     machine.run(f"mount -o remount,bind,exec {SECOND_DISK}")

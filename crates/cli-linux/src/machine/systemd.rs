@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::fs::{self, Permissions};
 use std::num::NonZeroU32;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
@@ -214,6 +214,25 @@ fn prepare_link_target(link: &Path, unit: Unit) -> anyhow::Result<String> {
             link.display()
         )
     })?;
+    // Otherwise the user of the service could put a link in the place of its folder, and get any empty one from this command.
+    let named = link.with_file_name("").join(fs::read_link(link)?);
+    ensure!(
+        !named.is_symlink(),
+        "{} leads to another link: link it to {} directly",
+        link.display(),
+        target.display()
+    );
+    for parent in named.ancestors().skip(1).chain(target.ancestors().skip(1)) {
+        let stat = fs::metadata(parent)?;
+        let writers = if stat.gid() == 0 { 0o002 } else { 0o022 };
+        ensure!(
+            stat.uid() == 0 && stat.mode() & writers == 0,
+            "other users than root can change {}, and so redirect {}: correct its owner or mode, or use another folder",
+            parent.display(),
+            link.display()
+        );
+    }
+
     let path = target.display().to_string();
     ensure!(
         path.chars()
