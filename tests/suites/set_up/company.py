@@ -144,7 +144,7 @@ def all_machines_move(network):
     m2.fails(f"regent join {m1.address} --address {m2.address}", "add --not-a-copy")
     for machine in m2, m3:
         assert UNCHANGED not in machine.run(f"regent join {m1.address} --address {machine.address} --not-a-copy")
-    worker.run(f"regent join {m1.address}")
+    worker.run(f"regent join {m1.url}")
 
     eventually(assert_healthy, *nodes)
     assert [(one["id"], one["since"]) for one in m3.json("regent cluster status")["members"]] == members
@@ -188,6 +188,8 @@ def one_machine_moves(network):
     other = network.boot()
     other.run("regent init")
     m2.fails(join_command(other), "another cluster")
+    m2.fails("regent init --address 127.0.0.1", "loopback")
+    m2.fails(f"echo {m1.address} other >> /etc/hosts; regent init --address other", "not an address of this machine")
     m2.fails("regent init --runtime docker", "--runtime differs")
     m2.run("systemctl disable --now regent-agent@one")
     assert UNCHANGED not in m2.run("regent init")

@@ -105,7 +105,7 @@ pub(crate) async fn run(args: JoinArgs) -> anyhow::Result<()> {
 
 /// Handles a machine that has already joined. It needs no valid token.
 async fn run_again(args: &JoinArgs, layout: &Layout, text: &str) -> anyhow::Result<()> {
-    let text = text.trim();
+    let text = text.trim().trim_start_matches("https://").trim_end_matches('/');
     let (host, port) = match text.rsplit_once(':') {
         Some((host, port)) if port.parse::<u16>().is_ok() && (!host.contains(':') || host.ends_with(']')) => {
             (host, port.to_owned())

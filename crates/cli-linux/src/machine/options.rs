@@ -176,7 +176,26 @@ impl MachineOptions {
         if is_same_host && http_port == old.http.port() && peer_port == old.peer.port() {
             return Ok(old.clone());
         }
-        NodeAddresses::new(host, http_port, peer_port)
+        let new = NodeAddresses::new(host, http_port, peer_port)?;
+
+        // No token is at hand with which the other members could try the new ports.
+        let resolved: Vec<_> = new
+            .advertise_peer
+            .to_socket_addrs()
+            .into_iter()
+            .flatten()
+            .collect();
+        let had_name = old.peer.ip().is_unspecified();
+        let fault = if new.peer.ip().is_loopback() && !old.peer.ip().is_loopback() {
+            "is a loopback address, which the other machines cannot reach"
+        } else if !had_name && !resolved.iter().any(|address| is_own_address(address.ip())) {
+            "is not an address of this machine"
+        } else {
+            return Ok(new);
+        };
+        Err(UsageError(format!(
+            "{host} {fault}, and nothing was changed: correct --address"
+        )))
     }
 
     pub(super) fn has_address(&self) -> bool {

@@ -76,7 +76,12 @@ pub(super) async fn update_settings(
     };
     match node {
         Some(node) => update_node(options, layout, node, &urls).await,
-        None => update_lone_agent(layout, &urls).await,
+        None => {
+            if options.has_address() {
+                output::note("--address has no effect, because this machine has no node");
+            }
+            update_lone_agent(layout, &urls).await
+        }
     }
 }
 
@@ -100,6 +105,9 @@ async fn verify(layout: &Layout, contact: &Contact) -> anyhow::Result<Vec<String
     match contact {
         // The machines may have moved since this token was made.
         Contact::Token(token) if token.ca_hash == own_ca => Ok(Vec::new()),
+        Contact::Token(_) if error.tls_failure().is_none() => Err(error).context(
+            "the token is from another cluster, or from before a rotation of the keys, and its nodes do not answer. Nothing was changed",
+        ),
         Contact::Token(_) => bail!(UsageError(
             "this machine belongs to another cluster than the token, and nothing was changed. To move it there, run `regent \
              leave` first"
