@@ -44,7 +44,9 @@ def plan(seed):
     for week in others[::4]:
         weeks[week].append("reboots")
     for name, count in COUNTS.items():
-        for week in chance.choices(others, k=count):
+        # A full disk costs homes their oldest saves. Their history must be whole again before the stores can level off.
+        possible = [week for week in others if name != "full_disk" or week < WEEKS // 4]
+        for week in chance.choices(possible, k=count):
             weeks[week].append(name)
     for events in weeks:
         chance.shuffle(events)
