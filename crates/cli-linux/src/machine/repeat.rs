@@ -74,15 +74,13 @@ pub(super) async fn update_settings(
         Some(contact) => verify(layout, contact).await?,
         None => Vec::new(),
     };
-    match node {
-        Some(node) => update_node(options, layout, node, &urls).await,
-        None => {
-            if options.has_address() {
-                output::note("--address has no effect, because this machine has no node");
-            }
-            update_lone_agent(layout, &urls).await
-        }
+    if let Some(node) = node {
+        return update_node(options, layout, node, &urls).await;
     }
+    if options.has_address() {
+        output::note("--address has no effect, because this machine has no node");
+    }
+    update_lone_agent(layout, &urls).await
 }
 
 /// Returns the URL of the contact if it answers. Fails if it belongs to another cluster.

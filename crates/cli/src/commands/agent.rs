@@ -331,7 +331,11 @@ pub fn note_gaps(agent: &Agent) {
     };
     let id = &agent.agent_id;
     if !lacks.templates.is_empty() {
-        let names: Vec<_> = lacks.templates.iter().map(|name| name.as_str()).collect();
+        let names: Vec<_> = lacks
+            .templates
+            .iter()
+            .map(regent_types::TemplateName::as_str)
+            .collect();
         let advice = if agent.platform == "process" {
             format!(
                 "For the shipped ones, run there:\n    sudo regent template install {}",
