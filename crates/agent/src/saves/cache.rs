@@ -15,8 +15,10 @@ use regent_types::id::FileName;
 
 /// Limit for one home. That is enough for more than two million files.
 const MAX_BYTES: usize = 256 << 20;
-/// The cache grows only while more than this fraction of the disk is free.
+/// The cache grows only while this fraction of the disk is free, or [`AMPLE_FREE_BYTES`].
 const MIN_FREE_SHARE: u64 = 5;
+/// Free space beside which a cache does not matter, on a disk of any size.
+const AMPLE_FREE_BYTES: u64 = 16 * MAX_BYTES as u64;
 /// Length of the hash in front of each entry.
 const HASH_CHARS: usize = 64;
 
@@ -69,8 +71,7 @@ impl Cache {
         let content = content.to_vec();
         let write = move || -> io::Result<()> {
             fs::create_dir_all(&folder)?;
-            let DiskSpace { free, size } = DiskSpace::of(&folder)?;
-            if free.bytes < size.bytes / MIN_FREE_SHARE {
+            if !has_room(DiskSpace::of(&folder)?) {
                 return Ok(());
             }
             fs::write(path, [file_hash(&content).as_str().as_bytes(), &content].concat())
@@ -108,9 +109,31 @@ impl Cache {
     }
 }
 
+fn has_room(DiskSpace { free, size }: DiskSpace) -> bool {
+    free.bytes >= (size.bytes / MIN_FREE_SHARE).min(AMPLE_FREE_BYTES)
+}
+
 #[cfg(test)]
 mod tests {
+    use regent_linux::disk::Amount;
+
     use super::*;
+
+    /// Regression: with 40 GB free on a large disk, each save read all folder lists from the store.
+    #[test]
+    fn only_a_disk_with_little_space_has_no_room() {
+        let amount = |gigabytes: u64| Amount {
+            bytes: gigabytes << 30,
+            files: 0,
+        };
+        for (free, size, expected) in [(40, 250, true), (3, 250, false), (3, 10, true), (1, 10, false)] {
+            let space = DiskSpace {
+                free: amount(free),
+                size: amount(size),
+            };
+            assert_eq!(has_room(space), expected, "{free} of {size} GiB");
+        }
+    }
 
     #[tokio::test]
     async fn damaged_and_unused_entries_are_not_returned() {
