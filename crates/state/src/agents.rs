@@ -357,11 +357,8 @@ fn check_not_stranded(state: &State, id: &AgentId) -> Result<(), Rejection> {
         return Ok(());
     };
     Err(Rejection::WrongState(cut(format!(
-        "nothing was stopped, because {} sessions could start on no other agent. Install what those lack, or hibernate these \
-         sessions first. One is {} of {}: {}",
-        stranded.len(),
-        first.session.name,
-        first.session.user,
+        "nothing was stopped, because {} could start on no other agent. Install what those lack, or hibernate first. Obstacles: {}",
+        first.summary(stranded.len()),
         first.reason
     ))))
 }

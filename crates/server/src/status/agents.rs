@@ -167,10 +167,9 @@ fn stranded(state: &State, agent: &Agent) -> Option<Finding> {
     let stranded = state.stranded_by_drift(&agent.id);
     let first = stranded.first()?;
     let message = format!(
-        "{} sessions on agent {} could start on no other one after a drain or a loss, such as {} of template {} ({})",
-        stranded.len(),
+        "after a drain or a loss of agent {}, {} could start on no other one. Obstacles for template {}: {}",
         agent.id,
-        first.session.name,
+        first.summary(stranded.len()),
         first.session.template,
         first.reason
     );

@@ -238,7 +238,7 @@ fn session_that_only_its_agent_is_equipped_for_is_stranded() {
         "agent b memory=100
          connect b sessions=
          health b missing=vim
-         drain a deadline=1s -> 2 sessions could start on no other agent",
+         drain a deadline=1s -> and 1 more could start on no other agent",
     );
     assert_eq!(stranded(&world), ["edit", "read"]);
     let gaps = world

@@ -14,7 +14,7 @@ use crate::limits::MAX_PLACEMENT_REASONS;
 use crate::record::{Agent, Session, SessionOptions};
 use crate::state::State;
 
-/// Sessions of one agent that are examined. Bounds the work of the status.
+/// Sessions of a draining agent for which placement is asked. Each costs a pass over the agents.
 const MAX_EXAMINED: usize = 1_000;
 
 /// A session that no other agent can run.
@@ -26,10 +26,21 @@ pub struct Stranded<'a> {
     pub reason: String,
 }
 
+impl Stranded<'_> {
+    /// Names this session, and counts the others among `total`: `session desk of ann and 2 more`.
+    pub fn summary(&self, total: usize) -> String {
+        let Session { name, user, .. } = self.session;
+        match total.saturating_sub(1) {
+            0 => format!("session {name} of {user}"),
+            others => format!("session {name} of {user} and {others} more"),
+        }
+    }
+}
+
 /// Equipment that similar agents have, and that one agent lacks.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Gaps<'a> {
-    /// Templates whose programs or image it lacks.
+    /// Templates for which it lacks a program or the image.
     pub templates: Vec<&'a TemplateName>,
     /// Names of shared folders.
     pub folders: BTreeSet<&'a str>,
@@ -66,7 +77,7 @@ impl State {
         let awake = self
             .sessions_that_could_move(agent)
             .filter(|session| session.state.sleep().is_none() && !session.state.is_ending());
-        awake.filter_map(|session| {
+        awake.take(MAX_EXAMINED).filter_map(|session| {
             let home = Claim::of(self, session);
             let mut reasons = super::choose(self, &Demand::moving(session, &home)).err()?;
             reasons.retain(|(id, _)| Some(id) != session.agent.as_ref());
@@ -81,10 +92,8 @@ impl State {
 
     /// Returns the live sessions of an agent that could take their files along, or that do not need them.
     fn sessions_that_could_move<'a>(&'a self, agent: &AgentId) -> impl Iterator<Item = &'a Session> {
-        let live = self
-            .sessions_of_agent(agent)
-            .filter(|session| !session.state.is_final());
-        live.take(MAX_EXAMINED)
+        self.sessions_of_agent(agent)
+            .filter(|session| !session.state.is_final())
             .filter(|session| session.options.is_movable() || Claim::of(self, session).can_follow(self))
             .map(|session| &**session)
     }
