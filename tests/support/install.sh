@@ -102,7 +102,7 @@ install_tools() {
       from_conda garage=2
       ;;
     set_up)
-      from_apt ansible-core bubblewrap chromium curl e2fsprogs iproute2 iptables jq libfaketime libnss3-tools \
+      from_apt ansible-core bubblewrap chromium curl docker.io e2fsprogs iproute2 iptables jq libfaketime libnss3-tools \
         openssh-client openssh-server openssl pebble procps python3 python3-apt restic slirp4netns strace systemd util-linux
       ;;
     simulation) ;;

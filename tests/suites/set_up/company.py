@@ -224,12 +224,36 @@ def services_are_checked(network):
 
     # Only the real node reads this variable.
     machine.write("/etc/regent/node.env", "REGENT_HEARTBEAT=never")
+    # Regression: systemd repeats its warning about an unknown key, which displaced the cause.
+    machine.run("mkdir -p /etc/systemd/system/regent.service.d")
+    machine.write("/etc/systemd/system/regent.service.d/newer.conf", "[Service]\nKeyOfNewerSystemd=yes")
     machine.fails("timeout 100 regent init", "regent.service has failed", "REGENT_HEARTBEAT")
     assert "sudo regent join" in machine.run("rm /etc/regent/node.env; regent init")
     start_session(machine, "thesis", machine)
 
     machine.run(f"mount -o remount,bind,noexec {SECOND_DISK}; systemctl restart regent-agent@one")
     eventually(machine.run, "regent cluster status | grep 'agent_unhealthy.*noexec'")
+
+
+def drop_in_follows_the_checks(network):
+    """Regression: a failed `init` left the agent with access to Docker, and a repeat did not apply a new drop-in."""
+    m1, m2 = network.boot(), network.boot()
+    drop_in = "/etc/systemd/system/regent-agent@.service.d/regent-machine.conf"
+    m2.run("groupadd --force docker")
+    m2.fails("regent init --runtime docker", "nothing was changed", "install and start Docker")
+    m2.fails(f"test -e {drop_in}")
+
+    m1.run("regent init")
+    m2.run("systemd-run dockerd --storage-driver vfs --bridge none --ip-forward=false")
+    eventually(m2.run, "docker version")
+    join = f"{join_command(m1, '--agent')} --runtime docker"
+    m2.run(join)
+    assert UNCHANGED in m2.run(join)
+
+    m2.run(f"rm {drop_in}; systemctl daemon-reload; systemctl restart regent-agent@one")
+    assert UNCHANGED not in m2.run(join)
+    status = "/proc/$(systemctl show --value --property MainPID regent-agent@one)/status"
+    m2.run(f"grep ^Groups: {status} | grep -w $(getent group docker | cut -d: -f3)")
 
 
 def agents_share_a_token(network):

@@ -32,6 +32,7 @@ cases.main(
     company.one_machine_moves,
     company.shared_address,
     company.services_are_checked,
+    company.drop_in_follows_the_checks,
     company.agents_share_a_token,
     company.drift,
     keys.interrupted_rotation,

@@ -40,7 +40,7 @@ impl Checks {
         checks
     }
 
-    /// Adapts the units to this machine, and checks it from inside each of them.
+    /// Checks this machine from inside each service. Changes no unit.
     pub(super) fn of_services(layout: &Layout, has_node: bool, agent: Option<AgentRuntime>) -> Self {
         output::note("checking this machine");
         let mut checks = Self::default();
@@ -64,9 +64,7 @@ impl Checks {
             Some(dir) => vec![dir.clone()],
             None => unit.folders().collect(),
         };
-        let report = systemd::adapt(layout, unit, runtime)
-            .and_then(|()| service::inspect(layout, unit, &ServiceNeeds { runtime, folders }));
-        match report {
+        match service::inspect(layout, unit, &ServiceNeeds { runtime, folders }) {
             Ok(report) => report.failures.into_iter().for_each(|failure| self.fail(failure)),
             Err(error) => self.fail(format!("{error:#}")),
         }

@@ -42,11 +42,9 @@ pub(super) async fn run(
 ) -> anyhow::Result<()> {
     let mut is_changed = update_settings(options, layout, contact).await?;
     if layout.dir.is_none() {
-        for (unit, file) in [
-            (Unit::Node, layout.node_file()),
-            (Unit::Agent, layout.agent_file()),
-        ] {
-            is_changed |= file.exists() && !systemd::is_in_service(unit)?;
+        systemd::adapt(layout)?;
+        for unit in systemd::units_of(layout) {
+            is_changed |= !systemd::is_in_service(unit)?;
         }
         start(layout).await?;
     } else if is_changed {
@@ -59,7 +57,7 @@ pub(super) async fn run(
     })?)
 }
 
-/// Checks the machine, and writes its new addresses. Stops the services whose settings change. Returns true if there are any.
+/// Checks the machine, and writes its new addresses. Returns true if settings have changed; their services are then stopped.
 pub(super) async fn update_settings(
     options: &MachineOptions,
     layout: &Layout,

@@ -1,4 +1,4 @@
-//! Checks a machine from inside a service, whose user, environment and view of the disks differ from those of the admin's shell.
+//! Checks a machine from inside a service. A service has another user, environment and view of the disks than the admin's shell.
 //!
 //! [`inspect`] starts a temporary copy of the unit, with all its drop-ins, that runs [`main`] instead of the node or the agent. With
 //! `--dir` there is no unit, so the checks run in this process.
@@ -79,7 +79,7 @@ pub(super) fn inspect(layout: &Layout, unit: Unit, needs: &ServiceNeeds) -> anyh
 }
 
 fn copy_of_unit(unit: Unit, needs: &ServiceNeeds) -> anyhow::Result<String> {
-    let original = String::from_utf8(systemd::control(&["cat", unit.name()])?)?;
+    let original = systemd::adapted_text(unit, needs.runtime)?;
     // The copy must neither wait for a node that has no quorum, nor raise an alarm.
     let lines = original
         .lines()

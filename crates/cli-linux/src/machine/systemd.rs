@@ -29,7 +29,7 @@ const DOCKER_GROUP: &str = "SupplementaryGroups=docker";
 /// Time after which a wait names its reason.
 const PROGRESS_DELAY: Duration = Duration::from_secs(8);
 /// Number of lines of the journal that an error shows.
-const JOURNAL_LINES: &str = "8";
+const JOURNAL_LINES: usize = 8;
 /// Time for the first start, in which a new node copies the whole state.
 const START_TIMEOUT: Duration = Duration::from_mins(3);
 /// Time for the sessions to end, and for their last saves. The files stay on the machine in any case.
@@ -135,7 +135,7 @@ pub(super) fn property(unit: &str, name: &str) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&output).trim().to_owned())
 }
 
-/// Returns the end of a unit's journal, indented.
+/// Returns the end of a unit's journal, indented, and without repeated lines.
 pub(super) fn last_lines(unit: &str, since: SystemTime) -> String {
     // Waits until the journal has all earlier lines.
     let _ = Command::new("journalctl").arg("--sync").output();
@@ -144,30 +144,60 @@ pub(super) fn last_lines(unit: &str, since: SystemTime) -> String {
         .unwrap_or_default()
         .as_secs();
     let output = Command::new("journalctl")
-        .args([
-            "--unit",
-            unit,
-            "--output",
-            "cat",
-            "--quiet",
-            "--lines",
-            JOURNAL_LINES,
-        ])
+        .args(["--unit", unit, "--output", "cat", "--quiet"])
         .arg(format!("--since=@{seconds}"))
         .output();
     let text = output.map(|output| output.stdout).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
-    let lines: Vec<_> = text.lines().map(|line| format!("    {line}")).collect();
-    lines.join("\n")
+    // An older systemd repeats its warnings about the unit at each query.
+    let mut seen = BTreeSet::new();
+    let distinct = text.lines().filter(|line| seen.insert(*line));
+    let lines: Vec<_> = distinct.map(|line| format!("    {line}")).collect();
+    lines[lines.len().saturating_sub(JOURNAL_LINES)..].join("\n")
 }
 
-/// Writes the drop-in that a unit needs on this machine: for Docker, and for folders that are links to another disk.
-pub(super) fn adapt(layout: &Layout, unit: Unit, runtime: Option<AgentRuntime>) -> anyhow::Result<()> {
-    if layout.dir.is_some() {
-        return Ok(());
+/// Writes the drop-ins of the services that have settings. Stops a service whose drop-in changes.
+pub(super) fn adapt(layout: &Layout) -> anyhow::Result<()> {
+    for unit in units_of(layout) {
+        let runtime = layout.agent_runtime()?.filter(|_| unit == Unit::Agent);
+        write_drop_in(unit, &machine_settings(unit, runtime)?)?;
     }
+    Ok(())
+}
+
+/// Returns the services that have settings.
+pub(super) fn units_of(layout: &Layout) -> impl Iterator<Item = Unit> {
+    let files = [
+        (Unit::Node, layout.node_file()),
+        (Unit::Agent, layout.agent_file()),
+    ];
+    files
+        .into_iter()
+        .filter_map(|(unit, file)| file.exists().then_some(unit))
+}
+
+/// Returns the text of a unit with all drop-ins, as it will be after [`adapt`].
+pub(super) fn adapted_text(unit: Unit, runtime: Option<AgentRuntime>) -> anyhow::Result<String> {
+    let current = String::from_utf8(control(&["cat", unit.name()])?)?;
+    // A comment with its path precedes each file.
+    let own_header = format!("# {}", unit.drop_in().display());
+    let mut is_own = false;
+    let mut text = String::new();
+    for line in current.lines() {
+        if line.starts_with("# /") {
+            is_own = line == own_header;
+        }
+        if !is_own {
+            writeln!(text, "{line}")?;
+        }
+    }
+    Ok(text + &machine_settings(unit, runtime)?)
+}
+
+/// Returns the settings that a unit needs for Docker, and for folders that are links to another disk. Prepares those folders.
+fn machine_settings(unit: Unit, runtime: Option<AgentRuntime>) -> anyhow::Result<String> {
     let mut settings = String::new();
-    // systemd refuses to start a unit whose group does not exist. The checks then say that Docker is missing.
+    // systemd refuses to start a unit with an unknown group. Without the group, the checks report that Docker is missing.
     if runtime == Some(AgentRuntime::Docker) && has_group("docker") {
         writeln!(settings, "[Service]\n{DOCKER_GROUP}")?;
     }
@@ -198,7 +228,7 @@ pub(super) fn adapt(layout: &Layout, unit: Unit, runtime: Option<AgentRuntime>) 
             )?;
         }
     }
-    write_drop_in(unit, &settings)
+    Ok(settings)
 }
 
 fn has_group(name: &str) -> bool {
@@ -254,6 +284,8 @@ fn write_drop_in(unit: Unit, settings: &str) -> anyhow::Result<()> {
     if fs::read_to_string(&file).unwrap_or_default() == settings {
         return Ok(());
     }
+    // Stop first, so that a repeat after an interruption cannot leave the service running with old settings.
+    stop_unit(unit)?;
     if settings.is_empty() {
         fs::remove_file(&file)?;
     } else {
@@ -269,6 +301,7 @@ pub(super) async fn start(layout: &Layout) -> anyhow::Result<()> {
     if layout.dir.is_some() {
         return print_commands(layout);
     }
+    adapt(layout)?;
     let mut accepts_agents = true;
     if let Some(id) = layout.node_id()? {
         accepts_agents = start_unit(Unit::Node, async || {
