@@ -12,7 +12,11 @@ use crate::saves::{apply, runs_on, wait_for};
 /// Defines the checks, and the settings for plain ssh in the file `config`.
 const PRELUDE: &str = r#"
     export HOME=$PWD XDG_CONFIG_HOME="$PWD/my 100%d"
-    PATH=${REGENT%/*}:$PATH
+    # ssh takes its home from /etc/passwd. Package managers install the program as a link.
+    mkdir -p bin .ssh; touch .ssh/config
+    printf '#!/bin/sh\nexec /usr/bin/ssh -F %s/.ssh/config "$@"' $PWD > bin/ssh; chmod +x bin/ssh
+    ln -sf $REGENT bin/regent
+    PATH=$PWD/bin:$PATH
     regent ssh-config > config
     # Compares with `exec`. Any warning is a difference.
     works() {
@@ -35,13 +39,21 @@ const FIRST_USE: &str = r#"
     [ "$(regent ssh s -- 'ls -A; exit 7' || echo $?)" = 7 ]
     works s
 
-    mkdir .ssh
-    echo 'ForwardAgent yes' > .ssh/config
+    grep -F "'$PWD/bin/regent'" config
+
+    # Regression: forwardings for all hosts reached sessions, and those for a named one did not.
+    printf '%s\n' 'ForwardAgent yes' 'Host *' 'RemoteForward /tmp/port localhost:1' 'Host s.regent' 'SetEnv OWN=hers' > .ssh/config
+    regent ssh s -- 'test ! -e /tmp/port' 2>&1 | grep 'connecting without your settings'
     regent ssh-config --install
-    regent ssh-config --install
-    (cat config; echo; echo 'ForwardAgent yes') | cmp - .ssh/config
-    ssh -F .ssh/config -G s.regent | grep -x 'forwardagent no'
-    ssh -F .ssh/config -G other | grep -x 'forwardagent yes'
+    cp .ssh/config once; regent ssh-config --install; cmp once .ssh/config
+    forwardings() { ssh -G $1 | grep -cE '^(forwardagent yes|remoteforward)' || true; }
+    [ $(forwardings s.regent) = 0 -a $(forwardings other) = 2 ]
+    [ "$(regent ssh s -- 'echo $OWN')" = hers ]
+    echo 'ForwardAgent yes' >> .ssh/config
+    ssh-agent ssh s.regent 'test -S "$SSH_AUTH_SOCK"'
+    printf '%s\n' 'Host *' 'ForwardX11 yes' >> .ssh/config
+    fails 'regent ssh-config --install' ssh s.regent true
+    : > .ssh/config
 
     # Newer versions of ssh reject such names only as arguments.
     for host in '$(>injected).regent' "'\$(>injected)'.regent"; do
@@ -72,6 +84,66 @@ const REFUSALS: &str = r#"
     done
 "#;
 
+/// Runs each use against a session and against a plain `sshd`, and compares the output and the exit code.
+const EVERYDAY_USES: &str = r#"
+    mkdir plain-home sent; echo text > sent/file; ln -s file sent/link; mkdir -p /run/sshd
+    ssh-keygen -q -t ed25519 -N '' -f key
+    cat > sshd_config << END
+        HostKey $PWD/key
+        AuthorizedKeysFile $PWD/key.pub
+        StrictModes no
+        X11Forwarding yes
+        AcceptEnv LC_*
+        SetEnv HOME=$PWD/plain-home
+        PrintLastLog no
+        Subsystem sftp /usr/lib/openssh/sftp-server
+        ForceCommand cd; exec sh \${SSH_ORIGINAL_COMMAND:+-c "\$SSH_ORIGINAL_COMMAND"}
+END
+    cat config - > .ssh/config << END
+        Host plain
+          ProxyCommand /usr/sbin/sshd -i -f $PWD/sshd_config
+          IdentityFile $PWD/key
+          StrictHostKeyChecking no
+          UserKnownHostsFile /dev/null
+          LogLevel ERROR
+END
+    # Answers one connection at a port of the machine on which it runs.
+    echo 'import socket; s = socket.create_server(("127.0.0.1", 0)); print(s.getsockname()[1], flush=True); s.accept()[0].send(b"hi")' > sent/greet.py
+    uses=(
+        'ssh $h "echo out; echo error >&2; exit 3" 2>&1 | sort; echo ${PIPESTATUS[0]}'
+        'ssh $h "kill -TERM \$\$"; echo $?'
+        'head -c 3M /dev/zero | ssh $h cksum'
+        'echo "echo from input" | ssh -T $h'
+        'ssh $h printf %s: "a  b" \"c  d\"'
+        'TERM=vt100 ssh -tt $h "echo \$TERM; test -t 0 && echo terminal"'
+        'ssh -tt $h "trap \"echo interrupted; exit\" INT; kill -INT \$\$"'
+        'LC_PAPER=C ssh -o SendEnv=LC_PAPER $h "echo \$LC_PAPER"'
+        'scp -F .ssh/config -rq sent $h:copied && ssh $h "cat copied/file copied/link"'
+        'echo "ls -1 copied" | sftp -F .ssh/config -b - $h'
+        'ssh $h "echo \${SSH_AUTH_SOCK:-no agent} \${DISPLAY:-no screen}"'
+        'ssh-agent sh -c "ssh-add -q key; ssh -A $h ssh-add -l"'
+        'DISPLAY=:77 ssh -Y $h "xauth list \$DISPLAY | grep -c MIT" 2> /dev/null'
+        'ssh $h python3 copied/greet.py | { read port; ssh -W 127.0.0.1:$port $h < /dev/null; }'
+        'python3 sent/greet.py | { read port; ssh -R /tmp/$port:127.0.0.1:$port $h "python3 -c \"import socket; s = socket.socket(1); s.connect(b\\\"/tmp/$port\\\"); print(s.recv(2))\"; rm /tmp/$port"; }'
+    )
+    for use in "${uses[@]}"; do
+        expected=$(h=plain timeout 60 bash -c "$use")
+        [ "$(h=s.regent timeout 60 bash -c "$use")" = "$expected" -a -n "$expected" ]
+    done
+    ssh s.regent 'echo export EDITOR=ed > .profile'
+    [ "$(echo 'echo $EDITOR' | ssh -T s.regent)" = ed ]
+"#;
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, the sandbox, OpenSSH and xauth"]
+async fn everyday_uses_give_the_results_of_a_plain_sshd() {
+    require_sandbox();
+    require_programs(&["python3", "xauth"]);
+    let dev = Dev::start_with(&["--nodes", "1", "--isolation", "sandbox"]);
+    run(&dev, "session create sleep --name s --wait");
+    shell(&dev, EVERYDAY_USES);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the sandbox and OpenSSH"]
 async fn ssh_follows_a_session_with_the_rights_of_exec() {
@@ -87,7 +159,7 @@ async fn ssh_follows_a_session_with_the_rights_of_exec() {
     wait_for(&dev, "sessions/s", |session| session["state"] == "hibernated").await;
     shell(&dev, "works s");
 
-    // In the sandbox, the session has another login name and another home directory.
+    // In the sandbox, the session has another Unix user and another home directory.
     dev.add_agent("box", &["--isolation", "sandbox"]).await;
     dev.agent_online(&"box".parse().unwrap()).await;
     run(&dev, "agent drain dev --deadline 1s");
@@ -116,7 +188,7 @@ const CONTAINERS: &str = r#"
         regent template apply -f $1.yaml
         regent session create $1 --name $1 --cpu 250m --wait
     }
-    start jovyan ssh 'runAsUser: 1000, readOnlyRootFilesystem: true'
+    start jovyan wrapper 'runAsUser: 1000, readOnlyRootFilesystem: true'
     works jovyan
     start unnamed wrapper 'runAsUser: 1234'
     works unnamed

@@ -1,28 +1,25 @@
 //! `regent ssh`: connects the user's OpenSSH client to an `sshd` that `exec` starts in a session.
 //!
-//! A connection takes two steps, each of which runs `ssh/session.sh` in the session:
-//!
-//! 1. `--prepare` asks for the login name, which differs between sessions. ssh needs it before it connects.
-//! 2. `--proxy` is the `ProxyCommand`. It runs `sshd -i`, which accepts the user's key.
+//! `--proxy` is the `ProxyCommand` of ssh. It runs `ssh/session.sh` in the session, whose `sshd -i` accepts the user's key under one
+//! login name, whatever the Unix user of the session is.
 //!
 //! The API authenticates both sides. The keys only satisfy the SSH protocol, so each connection has a new, unchecked host key.
 
 pub(crate) mod config;
 mod folder;
+mod forwardings;
 
 use std::ffi::OsStr;
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context as _, bail, ensure};
-use regent_client::ProgramEvent;
 use regent_types::SessionName;
-use regent_types::stream::ExecRequest;
 
 use self::folder::Folder;
 use super::exec::{self, ExecArgs};
 use crate::contexts::Contexts;
 use crate::global_options::GlobalOptions;
-use crate::{cluster_client, os, output, tokio_runtime};
+use crate::{cluster_client, os, output};
 
 const HELP: &str = "\
 Examples:
@@ -33,16 +30,13 @@ Exit codes: the code of the command; 255 if the connection failed.";
 
 /// Exit code of ssh for a failed connection.
 const FAILED: u8 = 255;
-/// Maximum output of the first step, which is a name or a line of error.
-const MAX_OUTPUT_BYTES: usize = 4096;
+/// Variable by which `regent ssh` tells its proxy that it has dealt with the forwardings for all hosts.
+const CHECKED: &str = "REGENT_SSH_CHECKED";
 
 /// Flags of `regent ssh`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct SshArgs {
-    /// Store the login name for ssh.
-    #[arg(long, hide = true, conflicts_with_all = ["proxy", "command"])]
-    prepare: bool,
     /// Serve SSH on standard input and output.
     #[arg(long, hide = true, conflicts_with = "command")]
     proxy: bool,
@@ -72,18 +66,22 @@ fn connect(args: &SshArgs, mut global: GlobalOptions) -> anyhow::Result<ExitCode
     let folder = Folder::find()?;
     let key = folder.public_key()?;
     if args.proxy {
+        if std::env::var_os(CHECKED).is_none() {
+            let inherited = forwardings::for_all_hosts()?;
+            ensure!(inherited.is_empty(), forwardings::explain(&inherited));
+        }
         let command = [script(), vec![key]].concat();
         return Ok(exec::run(ExecArgs::interactive(session, command), &global));
     }
-    let user = tokio_runtime::single_threaded()?.block_on(login_name(&session, &global))?;
-    if args.prepare {
-        folder.store_user(&host, &user)?;
-        return Ok(ExitCode::SUCCESS);
-    }
 
     let mut ssh = Command::new("ssh");
-    // The user's settings might forward an agent or sockets to every host.
-    ssh.args(["-F", "/dev/null", "-l", &user]);
+    ssh.env(CHECKED, "1");
+    let inherited = forwardings::for_all_hosts()?;
+    if !inherited.is_empty() {
+        let why = forwardings::explain(&inherited);
+        output::note(&format!("connecting without your settings, because {why}"));
+        ssh.args(["-F", "/dev/null"]);
+    }
     for option in config::options(&folder)? {
         ssh.args(["-o", &option]);
     }
@@ -120,12 +118,8 @@ fn find_context(label: &str) -> anyhow::Result<String> {
 
 /// Returns the name of a context as it appears in host names.
 fn label_of(context: &str) -> String {
-    context.to_ascii_lowercase().replace(|c| !is_plain(c), "-")
-}
-
-/// Returns whether a character has no special meaning for shells and in the settings of ssh.
-fn is_plain(character: char) -> bool {
-    character.is_ascii_alphanumeric() || "._-".contains(character)
+    let is_special = |c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c);
+    context.to_ascii_lowercase().replace(is_special, "-")
 }
 
 /// Returns the command that runs `session.sh`. Omits the comments, because the command is part of a URL.
@@ -133,49 +127,4 @@ fn script() -> Vec<String> {
     let lines = include_str!("ssh/session.sh").lines().map(str::trim);
     let lines: Vec<_> = lines.filter(|line| !line.starts_with('#')).collect();
     vec!["/bin/sh".into(), "-c".into(), lines.join("\n"), "ssh".into()]
-}
-
-/// Returns the name that the session's `sshd` accepts, or the reason why it cannot run.
-async fn login_name(session: &SessionName, global: &GlobalOptions) -> anyhow::Result<String> {
-    let client = crate::connect(global, cluster_client::MEMBERS_INTERVAL).await?;
-    let request = ExecRequest {
-        command: script(),
-        ..ExecRequest::default()
-    };
-    let (_input, mut events) = client.exec(session, &request).await?;
-    let mut name = Vec::new();
-    let mut errors = Vec::new();
-    while name.len() + errors.len() <= MAX_OUTPUT_BYTES {
-        match events.next().await? {
-            ProgramEvent::Stdout(bytes) => name.extend_from_slice(&bytes),
-            ProgramEvent::Stderr(bytes) => errors.extend_from_slice(&bytes),
-            ProgramEvent::Exited(0) => return parse_login_name(&String::from_utf8_lossy(&name)),
-            ProgramEvent::Exited(_) => break,
-        }
-    }
-    let reason = String::from_utf8_lossy(&errors).replace(char::is_control, " ");
-    bail!("cannot start sshd in session {session}: {}", reason.trim())
-}
-
-/// Rejects a name with which the session could add settings or commands to those of ssh.
-fn parse_login_name(line: &str) -> anyhow::Result<String> {
-    let name = line.trim_end();
-    ensure!(
-        !name.is_empty() && !name.starts_with('-') && name.chars().all(|c| is_plain(c) || c == '@'),
-        "the user of the session has the unsupported name {name:?}"
-    );
-    Ok(name.to_owned())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn login_name_cannot_add_settings() {
-        assert_eq!(parse_login_name("anna.b@lab\n").unwrap(), "anna.b@lab");
-        for name in ["", "a\nLocalCommand id", "a b", "-F", "${TOKEN}", "%d", "a\""] {
-            parse_login_name(name).unwrap_err();
-        }
-    }
 }

@@ -1,17 +1,18 @@
 //! `regent ssh-config`: one block of settings for all hosts named `SESSION.regent` or `SESSION.CONTEXT.regent`.
 //!
-//! ssh runs `Match exec` while it reads the block, so the following `Include` already finds the login name. If that step fails,
-//! `ProxyCommand false` keeps ssh from looking the host up in DNS.
+//! ssh takes the first value of each setting, so the block is at the top of the file, and has only what a connection needs. For a
+//! name that the block does not accept, `ProxyCommand false` keeps ssh from looking the host up in DNS.
 //!
 //! Invariant: no host name can add a shell command. Host names are untrusted: a git submodule can contain any.
 
 use std::fs;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
 
 use super::folder::Folder;
+use super::forwardings;
 use crate::{output, secrets};
 
 const HELP: &str = "\
@@ -42,26 +43,17 @@ pub(crate) fn run(args: &ConfigArgs) -> anyhow::Result<()> {
 }
 
 fn block(folder: &Folder) -> anyhow::Result<String> {
-    let program = std::env::current_exe()?;
-    let condition = if cfg!(windows) {
-        // The command for cmd.exe cannot contain quotes. `cd` needs none for a path with spaces.
-        let program = escape(&program)?.replace('^', "^^").replace('&', "^&");
-        let (parent, file) = program.rsplit_once('\\').context("the program has no folder")?;
-        let hosts = "*.regent,!*&*,!*|*,!*<*,!*>*,!*^*,!*%*";
-        format!(r#"host "{hosts}" exec "cd /d {parent}&& .\{file} ssh --prepare -- %h""#)
+    // Without the characters that would end the quotes around the name in `ProxyCommand`.
+    let hosts = if cfg!(windows) {
+        "*.regent,!*&*,!*|*,!*<*,!*>*,!*^*,!*%*"
     } else {
-        let program = escape(&program)?;
-        format!(r#"host "*.regent,!*'*" exec "'{program}' ssh --prepare -- '%h'""#)
+        "*.regent,!*'*"
     };
-    // `Include` takes a pattern, and only newer versions expand `%` in it. The wildcard works in all.
-    let users = escape(&folder.users())?.replace("%%", "?").replace('[', "?");
-    let users = users.replace('\\', "/");
     let options = options(folder)?.join("\n  ");
     // `Host *` lets the user's following lines apply to all hosts, as they did at the top of the file.
     Ok(format!(
         "{BEGIN}
-Match {condition}
-  Include \"{users}\"
+Match host \"{hosts}\"
   {options}
 Host *.regent
   ProxyCommand false
@@ -70,18 +62,18 @@ Host *
     ))
 }
 
-/// Returns the settings of a connection, except for the login name.
+/// Returns the settings of a connection.
 pub(super) fn options(folder: &Folder) -> anyhow::Result<Vec<String>> {
-    let program = escape(&std::env::current_exe()?)?;
+    let program = escape(&program()?)?;
     let quote = if cfg!(windows) { '"' } else { '\'' };
     let options: [&str; _] = [
         &format!("ProxyCommand {quote}{program}{quote} ssh --proxy -- {quote}%h{quote}"),
+        "HostName %h",
+        "User regent",
         &format!("IdentityFile \"{}\"", escape(&folder.key())?),
         "IdentitiesOnly yes",
         // A session must not be able to ask for a password.
         "PreferredAuthentications publickey",
-        "ForwardAgent no",
-        "ForwardX11 no",
         // A shared connection would lead to the old cluster after `regent context use`.
         "ControlPath none",
         "StrictHostKeyChecking no",
@@ -89,6 +81,20 @@ pub(super) fn options(folder: &Folder) -> anyhow::Result<Vec<String>> {
         "LogLevel ERROR",
     ];
     Ok(options.map(str::to_owned).into())
+}
+
+/// Returns the path of this program. Prefers one in `PATH`: package managers keep such a link, and change its target at an upgrade.
+fn program() -> anyhow::Result<PathBuf> {
+    let own = std::env::current_exe()?;
+    let resolved = own.canonicalize()?;
+    let called = std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let in_path = std::env::split_paths(&path)
+        .filter(|folder| folder.is_absolute())
+        .map(|folder| folder.join(format!("regent{}", std::env::consts::EXE_SUFFIX)));
+    let mut candidates = in_path.chain(std::path::absolute(called));
+    let link = candidates.find(|candidate| candidate.canonicalize().is_ok_and(|target| target == resolved));
+    Ok(link.unwrap_or(own))
 }
 
 /// Returns a path for use between quotes. Rejects characters that the versions of OpenSSH do not escape alike.
@@ -118,10 +124,13 @@ fn install(block: &str) -> anyhow::Result<()> {
             .with_context(|| format!("{} lacks the line `{END}`: remove the block", file.display()))?;
         format!("{before}{block}{after}")
     } else {
-        // ssh takes the first value of each setting.
         format!("{block}\n\n{old}")
     };
+    let (new, excluded) = forwardings::exclude_sessions(&new);
     secrets::write(&file, &new)?;
+    for setting in excluded {
+        output::note(&format!("`{setting}` now applies to all hosts except sessions"));
+    }
     output::note(&format!("wrote {}; try `ssh SESSION.regent`", file.display()));
     Ok(())
 }

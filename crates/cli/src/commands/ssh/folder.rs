@@ -1,4 +1,4 @@
-//! The files that Regent keeps for ssh, next to the stored logins: a key, and the login names of recent hosts.
+//! The key that Regent keeps for ssh, next to the stored logins.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -7,9 +7,6 @@ use std::process::Command;
 use anyhow::{Context as _, ensure};
 
 use crate::{contexts, secrets};
-
-/// Number of stored login names. Each is needed only until the ssh that asked for it has read its settings.
-const MAX_HOSTS: usize = 1_000;
 
 pub(super) struct Folder(PathBuf);
 
@@ -21,10 +18,6 @@ impl Folder {
 
     pub(super) fn key(&self) -> PathBuf {
         self.0.join("key")
-    }
-
-    pub(super) fn users(&self) -> PathBuf {
-        self.0.join("users")
     }
 
     /// Returns the public key. Generates the pair if a part is missing.
@@ -44,20 +37,6 @@ impl Folder {
         }
         let key = fs::read_to_string(&public).with_context(|| format!("cannot read {}", public.display()))?;
         Ok(key.trim().to_owned())
-    }
-
-    /// Stores the login name of a host as settings of ssh. The caller has validated both names.
-    pub(super) fn store_user(&self, host: &str, user: &str) -> anyhow::Result<()> {
-        let _lock = self.lock()?;
-        let stored = fs::read_to_string(self.users()).unwrap_or_default();
-        let heading = format!("Match host {host}\n");
-        let entry = format!("{heading}  User {user}\n\n");
-        if stored.contains(&entry) {
-            return Ok(());
-        }
-        let entries = stored.split_inclusive("\n\n").take(MAX_HOSTS - 1);
-        let others: String = entries.filter(|other| !other.starts_with(&heading)).collect();
-        secrets::write(&self.users(), &(entry + &others))
     }
 
     /// Creates the folder, and locks it against concurrent connections.

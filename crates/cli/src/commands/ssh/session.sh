@@ -1,5 +1,4 @@
-# Runs in a session, in any POSIX shell. Without an argument, prints the name under which ssh can log in.
-# With a public key, serves one SSH connection for that key on standard input and output.
+# Runs in a session, in any POSIX shell. Serves one SSH connection for a public key on standard input and output.
 set -eu
 fail() { echo "$*" >&2; exit 1; }
 find_program() {
@@ -17,30 +16,9 @@ if [ "$uid" = 0 ]; then
   mkdir -p /run/sshd 2> /dev/null || true
 fi
 
-# sshd accepts only an unlocked account with a shell. nss_wrapper can show it such an account for any user id.
-IFS=: read -r name _ _ _ _ home shell << END
-$(getent passwd "$uid" 2> /dev/null || grep -s "^[^:]*:[^:]*:$uid:" /etc/passwd)
-END
-problem=
-[ -x "${shell:=/bin/sh}" ] || problem="has no login shell"
-case $shell in */nologin | */false) problem="has no login shell" ;; esac
-if grep -qs "^$name:!" /etc/passwd /etc/shadow; then problem="is locked"; fi
-[ -n "$name" ] || problem="is not in /etc/passwd"
-wrapper=
-# If only the account's home is missing, sshd works without the wrapper, but warns.
-if [ -n "$problem" ] || [ ! -x "$home" ]; then
-  if LD_PRELOAD=libnss_wrapper.so grep -q libnss_wrapper /proc/self/maps 2> /dev/null; then
-    wrapper=libnss_wrapper.so
-    name=regent
-    shell=$(find_program bash sh)
-  elif [ -n "$problem" ]; then
-    fail "user $uid of the session $problem: install libnss-wrapper next to OpenSSH"
-  fi
-fi
-if [ $# = 0 ]; then
-  echo "$name"
-  exit
-fi
+# nss_wrapper shows sshd an account with the same name in all sessions, also if the real one is locked or missing.
+LD_PRELOAD=libnss_wrapper.so grep -q libnss_wrapper /proc/self/maps 2> /dev/null ||
+  fail "the session lacks a library for its OpenSSH server: install libnss-wrapper next to that"
 
 folder=$(mktemp -d /tmp/regent-ssh.XXXXXX)
 # ssh sends HUP when it ends. That must end sshd, but not the removal of the folder.
@@ -48,27 +26,32 @@ trap 'trap "" HUP; rm -rf "$folder"' EXIT
 trap : HUP INT PIPE QUIT TERM
 
 # sshd resets the environment, the umask and the directory. This script restores them for each command.
-# It starts no login shell, because /etc/profile would replace the session's PATH.
+# An interactive shell reads ~/.profile, but not /etc/profile, which would replace the session's PATH.
 (
-  unset TERM
-  case ${SHELL-} in '' | */nologin | */false) SHELL=$shell ;; esac
+  unset TERM DISPLAY SSH_AUTH_SOCK
+  case ${SHELL-} in '' | */nologin | */false) SHELL=$(find_program bash sh) ;; esac
   export SHELL
   export -p
   echo "umask $(umask)"
-  echo 'cd && exec "$SHELL" ${SSH_ORIGINAL_COMMAND:+-c "$SSH_ORIGINAL_COMMAND"}'
+  cat << 'END'
+cd || exit
+[ -z "$SSH_ORIGINAL_COMMAND" ] || exec "$SHELL" -c "$SSH_ORIGINAL_COMMAND"
+case $SHELL in */bash | */sh) [ ! -r .profile ] || exec "$SHELL" -c '. ./.profile; exec "$SHELL"' ;; esac
+exec "$SHELL"
+END
 ) > "$folder/enter"
 
 sftp=$(find_program /usr/lib*/*ssh/sftp-server /usr/libexec/sftp-server "${sshd%/*/*}/libexec/sftp-server") || sftp=sftp-server
-if [ -n "$wrapper" ]; then
-  printf '%s\n' "$name:*:$uid:$(id -g)::/:/bin/sh" 'sshd:*:65534:65534::/:/bin/false' > "$folder/passwd"
-  echo "$name:*:$(id -g):" > "$folder/group"
-  variables="LD_PRELOAD=$wrapper NSS_WRAPPER_PASSWD=$folder/passwd NSS_WRAPPER_GROUP=$folder/group"
-  export $variables
-  sftp="env $variables $sftp"
-fi
+# xauth writes into this home.
+home=${HOME:-/}
+[ -x "$home" ] || home=/
+printf '%s\n' "regent:*:$uid:$(id -g)::$home:/bin/sh" 'sshd:*:65534:65534::/:/bin/false' > "$folder/passwd"
+echo "regent:*:$(id -g):" > "$folder/group"
+variables="LD_PRELOAD=libnss_wrapper.so NSS_WRAPPER_PASSWD=$folder/passwd NSS_WRAPPER_GROUP=$folder/group"
+export $variables
 ssh-keygen -q -t ed25519 -N '' -f "$folder/host_key" < /dev/null
 printf '%s\n' "$1" > "$folder/authorized_keys"
-# StrictModes would reject a key below /tmp.
+# StrictModes would reject a key below /tmp. After two minutes without an answer, a lost client gives up its ports.
 cat > "$folder/config" << END
 HostKey $folder/host_key
 AuthorizedKeysFile $folder/authorized_keys
@@ -77,7 +60,11 @@ StrictModes no
 PermitUserRC no
 LogLevel ERROR
 ForceCommand exec /bin/sh $folder/enter
-Subsystem sftp $sftp
+Subsystem sftp env $variables $sftp
+AcceptEnv *
+X11Forwarding yes
+ClientAliveInterval 30
+ClientAliveCountMax 3
 END
 # Keeps the shell from printing "Hangup".
 exec 3>&2 2> /dev/null
