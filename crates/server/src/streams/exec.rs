@@ -183,7 +183,8 @@ async fn serve(upgraded: OnUpgrade, program: RunningProgram) -> std::result::Res
                     let reason = "received a text message; programs use binary messages";
                     return Err(std::io::Error::other(reason).into());
                 }
-                Message::Ping(_) | Message::Pong(_) | Message::Frame(_) => {}
+                Message::Pong(_) => client.resume_waiting(),
+                Message::Ping(_) | Message::Frame(_) => {}
             }
         }
         Ok(())
@@ -191,6 +192,8 @@ async fn serve(upgraded: OnUpgrade, program: RunningProgram) -> std::result::Res
     let send = async {
         loop {
             let Ok(frame) = timeout(PING_INTERVAL, output.next()).await else {
+                // The client may be gone, or may only read late. So it stays connected, but is no use of the session until it answers.
+                client.suspend_waiting();
                 sink.send(Message::Ping(axum::body::Bytes::new())).await?;
                 continue;
             };
