@@ -1,7 +1,8 @@
 // Three nodes with TLS and the agents of one runtime, with their files in the current folder.
 import { execFile, spawn } from 'node:child_process';
+import { randomUUID } from 'node:crypto';
 import { once } from 'node:events';
-import { openSync, readFileSync } from 'node:fs';
+import { openSync, readFileSync, writeFileSync } from 'node:fs';
 import { resolve } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { fileURLToPath } from 'node:url';
@@ -44,7 +45,8 @@ export async function until(what, condition, intervalMs = 1000) {
 }
 
 export async function startCluster() {
-  await regent('cert cluster --out .', ...NODES.map((node) => `--node=${node}=10.0.0.${node}`));
+  await regent('ca --out ca');
+  for (const file of ['admin.token', 'cluster.secret']) writeFileSync(file, randomUUID(), { mode: 0o600 });
   const token = readFileSync('admin.token', 'utf8').trim();
   Object.assign(process.env, { REGENT_URL: URLS, REGENT_TOKEN: token, REGENT_CA_FILE: resolve('ca/ca.pem') });
   NODES.forEach(startNode);
@@ -59,8 +61,8 @@ export function startNode(node) {
     name,
     `server --node-id ${node} --http 10.0.0.${node}:8000 --peer 10.0.0.${node}:7000 --data data-${node}
     --members ${NODES.map((id) => `${id}=10.0.0.${id}:7000`)} --election-timeout 3s --home-store ${resolve(`store-${node}`)}
-    --tls-cert ${name}/node.pem --tls-key ${name}/node.key --tls-ca ${name}/ca.pem --session-domain https://apps.example.org:8000
-    --cluster-secret-file ${name}/cluster.secret --bootstrap-token-file ${name}/admin.token`,
+    --tls-ca ca/ca.pem --tls-ca-key ca/ca.key --session-domain https://apps.example.org:8000
+    --cluster-secret-file cluster.secret --bootstrap-token-file admin.token`,
   );
 }
 

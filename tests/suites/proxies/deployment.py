@@ -63,7 +63,8 @@ def create_network():
 
 def start_nodes():
     """Returns the process of each node."""
-    regent("cert cluster --out . " + " ".join(f"--node {node}={address}" for node, address in NODES.items()))
+    regent("ca --out ca")
+    shell("umask 077; openssl rand -hex 16 > admin.token; openssl rand -hex 32 > cluster.secret")
     token = Path("admin.token").read_text().strip()
     os.environ.update(REGENT_URL=URLS, REGENT_TOKEN=token, REGENT_CA_FILE="ca/ca.pem", NO_PROXY="*", no_proxy="*")
     members = ",".join(f"{node}={address}:7000" for node, address in NODES.items())
@@ -71,8 +72,7 @@ def start_nodes():
     for node, address in NODES.items():
         name = f"node-{node}"
         flags = f"""--node-id {node} --http {address}:8000 --peer {address}:7000 --members {members} --data data-{node}
-            --tls-cert {name}/node.pem --tls-key {name}/node.key --tls-ca {name}/ca.pem
-            --cluster-secret-file {name}/cluster.secret --bootstrap-token-file {name}/admin.token
+            --tls-ca ca/ca.pem --tls-ca-key ca/ca.key --cluster-secret-file cluster.secret --bootstrap-token-file admin.token
             --session-domain https://apps.example.org --trusted-proxies 10.0.0.10"""
         processes[node] = spawn(name, "nsenter", f"--net=/run/netns/{name}", REGENT, "server", *flags.split())
     return processes
