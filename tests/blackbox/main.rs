@@ -45,6 +45,7 @@ mod membership;
 mod monitoring;
 mod node_loss;
 mod openapi;
+mod port_commands;
 mod process;
 mod proxy;
 mod readiness;

@@ -140,7 +140,7 @@ async fn everyday_uses_give_the_results_of_a_plain_sshd() {
     require_sandbox();
     require_programs(&["python3", "xauth"]);
     let dev = Dev::start_with(&["--nodes", "1", "--isolation", "sandbox"]);
-    run(&dev, "session create sleep --name s --wait");
+    run(&dev, "session create sleep --name s --cpu 1 --wait");
     shell(&dev, EVERYDAY_USES);
 }
 

@@ -17,6 +17,12 @@ async fn persistent_home_outlives_its_sessions() {
 
 #[tokio::test]
 #[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn commands_of_ports_start_on_demand() {
+    scenarios::commands_of_ports_start_on_demand(&Namespace::new("tools")).await;
+}
+
+#[tokio::test]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn readiness_and_disk_limit_apply() {
     scenarios::readiness_and_disk_limit_apply(&Namespace::new("ready")).await;
 }

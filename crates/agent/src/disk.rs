@@ -218,9 +218,7 @@ impl Disk {
             let limit = Memory(limit.bytes);
             return Err(RuntimeError::InvalidSpec {
                 session: spec.session,
-                reason: format!(
-                    "its home has {size} of {limit}; use `regent session restart` to delete files"
-                ),
+                reason: format!("its home has {size} of {limit}; restart the session to delete files"),
             });
         }
         Ok(spec)

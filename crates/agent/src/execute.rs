@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use regent_types::cidr::Cidr;
-use regent_types::frame::CommandFrame;
+use regent_types::frame::{CommandFrame, MISSING_PROGRAMS};
 use regent_types::template::Network;
 use regent_types::{AgentId, FencingToken, HomeId};
 
@@ -43,6 +43,7 @@ use crate::error_chain::error_chain;
 use crate::folders::{self, FolderWriters};
 use crate::host_lease::HostLease;
 use crate::logs::SessionLogs;
+use crate::port_commands::RunningSession;
 use crate::saves::SaveService;
 use regent_runtime::fence::{Fence, FenceError};
 use regent_runtime::saved_logs::SavedLogs;
@@ -458,7 +459,7 @@ impl Executor {
             }
             Action::Hibernate(session) => {
                 let hibernated = self.keep_log(session, self.runtime.hibernate(session)).await;
-                hibernated.map(|observed| result_of(&observed))
+                hibernated.map(|observed| result_of_hibernation(&observed))
             }
             Action::Wake(session) => {
                 if let Some(home) = action::home_of(command) {
@@ -539,6 +540,17 @@ impl Executor {
         if condition::is_ready_at_once(&*self.runtime, started).await {
             mark_ready(&mut result);
         }
+        if !started.notes.port_programs.is_empty() {
+            let session = RunningSession {
+                runtime: &*self.runtime,
+                name: &started.session,
+                start_id: started.start_id,
+            };
+            result["metadata"][MISSING_PROGRAMS] = session
+                .missing_programs(&started.notes.port_programs)
+                .await
+                .into();
+        }
         result
     }
 
@@ -552,6 +564,15 @@ impl Executor {
             action.await
         }
     }
+}
+
+/// Omits the metadata if the previous one lists the missing programs, for which a sleeping session cannot look.
+fn result_of_hibernation(hibernated: &Observed) -> serde_json::Value {
+    let mut result = result_of(hibernated);
+    if !hibernated.notes.port_programs.is_empty() {
+        result["metadata"].take();
+    }
+    result
 }
 
 fn lease_not_held(error: &LeaseNotHeld) -> Outcome {

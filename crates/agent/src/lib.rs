@@ -34,6 +34,7 @@ mod machine_shutdown;
 mod members;
 mod memory_limit;
 mod options;
+mod port_commands;
 mod saves;
 mod self_check;
 mod service;

@@ -31,6 +31,7 @@ use crate::disk::Disk;
 use crate::error_chain::error_chain;
 use crate::folders::FolderWriters;
 use crate::logs::SessionLogs;
+use crate::port_commands::{PortCommands, RunningSession};
 use crate::saves::SaveService;
 use regent_runtime::exec::{self, LogStream, StartedProgram};
 use regent_runtime::{Runtime, RuntimeError, RuntimeKind};
@@ -45,6 +46,8 @@ const DIRECT_TIMEOUT: Duration = Duration::from_secs(1);
 const UNREACHABLE_RETENTION: Duration = Duration::from_mins(1);
 /// Maximum number of remembered nodes. A cluster has fewer.
 const MAX_UNREACHABLE: usize = 64;
+/// Time before a node stops waiting at which it is told that the command of a port is still starting.
+const ANSWER_MARGIN: Duration = Duration::from_secs(3);
 
 /// Opens the streams of an agent's sessions.
 pub(crate) struct SessionStreams {
@@ -53,6 +56,7 @@ pub(crate) struct SessionStreams {
     disk: Arc<Disk>,
     writers: Arc<FolderWriters>,
     saves: Option<Arc<SaveService>>,
+    commands: Arc<PortCommands>,
     slots: Arc<Mutex<Slots>>,
     /// URLs of nodes that could not be reached, with the time until which others relay for them.
     unreachable: Arc<Mutex<BTreeMap<String, Instant>>>,
@@ -72,6 +76,7 @@ impl SessionStreams {
             disk,
             writers,
             saves,
+            commands: Arc::default(),
             slots: Arc::new(Mutex::new(Slots::within_descriptor_limit())),
             unreachable: Arc::default(),
         }
@@ -87,6 +92,7 @@ impl SessionStreams {
         let disk = self.disk.clone();
         let writers = self.writers.clone();
         let saves = self.saves.clone();
+        let commands = self.commands.clone();
         let span = tracing::debug_span!("stream", session = %request.session_id, target = %request.target);
         let serve = async move {
             let timeout = Duration::from_millis(request.timeout_ms);
@@ -97,7 +103,7 @@ impl SessionStreams {
                         "the session or its agent has too many streams".to_owned(),
                     ));
                 }
-                let opened = open_target(&*runtime, &logs, &disk, &writers, saves, &request);
+                let opened = open_target(&*runtime, &logs, &disk, &writers, &commands, saves, &request);
                 match tokio::time::timeout(timeout, opened).await {
                     Ok(Ok(target)) => Ok(target),
                     Ok(Err(error)) => Err((code_of(&error, &request.target), error_chain(&error))),
@@ -188,13 +194,31 @@ async fn open_target(
     logs: &SessionLogs,
     disk: &Disk,
     writers: &FolderWriters,
+    commands: &PortCommands,
     saves: Option<Arc<SaveService>>,
     request: &StreamOpenFrame,
 ) -> Result<OpenTarget, RuntimeError> {
     let session = &request.session_id;
     let start_id = request.start_id;
     match &request.target {
-        StreamTarget::Port(port) => runtime.open(session, start_id, *port).await.map(OpenTarget::Port),
+        StreamTarget::Port(target) => {
+            let Some(port) = &request.on_demand else {
+                return runtime
+                    .open(session, start_id, *target)
+                    .await
+                    .map(OpenTarget::Port);
+            };
+            let session = RunningSession {
+                runtime,
+                name: session,
+                start_id,
+            };
+            let patience = Duration::from_millis(request.timeout_ms).saturating_sub(ANSWER_MARGIN);
+            commands
+                .open(session, port, Instant::now() + patience)
+                .await
+                .map(OpenTarget::Port)
+        }
         StreamTarget::Usage => {
             let _suspended = writers.suspend(session).await;
             // One after the other, because measuring the disk can run a program in the session.

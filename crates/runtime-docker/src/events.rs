@@ -168,7 +168,10 @@ async fn handle_event(backend: &Arc<Backend>, event: EventMessage) -> Result<(),
         Ok(())
     } else if action == "oom" {
         // If the session exits because of this, a `die` event follows.
-        tracing::warn!(session = %identity.session, "session ran out of memory");
+        let _ = backend.events.send(RuntimeEvent::OutOfMemory {
+            session: identity.session,
+            start_id: identity.start_id,
+        });
         Ok(())
     } else {
         if action == "destroy" {

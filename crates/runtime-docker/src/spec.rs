@@ -52,16 +52,19 @@ pub(crate) fn plan(
     spec.check_exclusive()?;
     let mut env: Vec<String> = Vec::new();
     let regent_env = spec.regent_env();
-    for (name, value) in &spec.env {
+    let home = spec.container.home_path(&options.home_path);
+    for (name, value) in &spec.env_in(home) {
         if !regent_env.iter().any(|(own, _)| own == name) {
             env.push(format!("{name}={value}"));
         }
     }
     if !spec.env.contains_key("HOME") {
-        env.push(format!("HOME={}", spec.container.home_path(&options.home_path)));
+        env.push(format!("HOME={home}"));
     }
     env.extend(regent_env.iter().map(|(name, value)| format!("{name}={value}")));
-    if let Some(port) = spec.port.as_ref().and_then(|port| port.container_port) {
+    if let Some(port) = spec.port.as_ref().and_then(|port| port.container_port)
+        && spec.serves_main_port()
+    {
         env.push(format!("PORT={port}"));
     }
     let (volumes, mounts) = mounts(options, engine_info.socket.as_deref(), scope, spec)?;
@@ -330,8 +333,7 @@ mod tests {
                     container_port: 3000,
                     protocol: "TCP".to_owned(),
                     app_protocol: regent_types::template::AppProtocol::Http,
-                    host: None,
-                    viewer: None,
+                    ..Default::default()
                 }],
                 ..ContainerSpec::default()
             },

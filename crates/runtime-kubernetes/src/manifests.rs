@@ -292,8 +292,7 @@ mod tests {
             container_port: number,
             protocol: protocol.to_owned(),
             app_protocol: regent_types::template::AppProtocol::Http,
-            host: None,
-            viewer: None,
+            ..Default::default()
         };
         let mut spec = spec();
         assert!(manifests(&spec).service(&record(&spec)).is_none());

@@ -107,7 +107,10 @@ pub(crate) fn pod(options: &KubernetesOptions, spec: &StartSpec, ports: &[Port])
     if !spec.args.is_empty() {
         container["args"] = spec.args.iter().map(|arg| escape(arg)).collect();
     }
-    if let Some(port) = ports.first().filter(|port| port.protocol == "TCP") {
+    if let Some(port) = ports
+        .first()
+        .filter(|port| port.protocol == "TCP" && spec.serves_main_port())
+    {
         container["readinessProbe"] =
             json!({ "tcpSocket": { "port": port.number }, "periodSeconds": 1, "timeoutSeconds": 1 });
     }
@@ -178,13 +181,13 @@ pub(crate) fn variables(
             "{name:?} is not a valid environment variable name: use letters, digits and _"
         ));
     }
-    let mut variables = spec.env.clone();
+    let home = spec.container.home_path(&options.home_path);
+    let mut variables = spec.env_in(home);
     variables.retain(|name, _| !adds_devices(name));
     // Override the value of the image. With GPUs, the device plugin does that, and this value would replace its choice.
     if spec.gpus == 0 {
         variables.insert(NO_GPUS.0.to_owned(), NO_GPUS.1.to_owned());
     }
-    let home = spec.container.home_path(&options.home_path);
     variables
         .entry("HOME".to_owned())
         .or_insert_with(|| home.to_owned());

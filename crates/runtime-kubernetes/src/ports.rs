@@ -40,8 +40,9 @@ impl Backend {
         if pod.is_direct {
             return connect_directly(pod, port).await.map_err(unreachable);
         }
-        // The readiness probe connects to the session's port.
-        let is_open = Some(port) == workload.record.port && pod.container == ContainerStatus::Ready;
+        // The readiness probe connects to the main port, unless that starts on demand.
+        let is_probed = Some(port) == workload.record.port && workload.record.notes.has_port;
+        let is_open = is_probed && pod.container == ContainerStatus::Ready;
         let forwarded = self
             .port_forwarder
             .connect(&self.client, &pod.name, port, is_open)

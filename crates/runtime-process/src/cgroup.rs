@@ -113,14 +113,14 @@ impl Cgroup {
         })
     }
 
-    /// Returns whether the kernel killed a process of the group because of its memory limit.
-    pub(crate) fn ran_out_of_memory(&self) -> bool {
+    /// Returns the number of processes that the kernel has killed in the group for a lack of memory.
+    pub(crate) fn memory_kills(&self) -> u64 {
         let read = |file: &str| fs::read_to_string(self.path.join(file));
         let events = read("memory.events")
             .or_else(|_| read("memory.oom_control"))
             .unwrap_or_default();
         let killed = events.lines().find_map(|line| line.strip_prefix("oom_kill "));
-        killed.is_some_and(|count| count != "0")
+        killed.and_then(|count| count.parse().ok()).unwrap_or_default()
     }
 
     /// Freezes the group and waits until all its processes have stopped.

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use regent_linux::files;
 use regent_linux::lifeline::ProcessId;
-use regent_runtime::exec::LogStream;
+use regent_runtime::exec::{ASSIGNED_PORT, LogStream};
 use regent_runtime::fence::Fence;
 use regent_runtime::{
     Exit, FULL_GRACE, HibernateMode, Observed, ObservedState, RuntimeError, SessionRef, StartId, StartSpec,
@@ -90,7 +90,7 @@ pub(crate) struct Engine {
     pub(crate) cluster: OnceLock<ClusterId>,
     pub(crate) boot: String,
     /// Ports assigned by this process. The kernel may offer a port again before the session has bound it.
-    pub(crate) ports: Mutex<BTreeMap<SessionName, u16>>,
+    pub(crate) ports: Mutex<BTreeMap<u16, SessionName>>,
     listeners: KnownListeners,
     /// Threads that start a session. They continue if their caller is cancelled, but launch nothing once this is closed.
     pub(crate) starts: TaskTracker,
@@ -332,6 +332,8 @@ impl Engine {
             if Some(port) == of_template {
                 ports.extend(launch.port);
             }
+            let assigned = launch.program.env.get(&format!("{ASSIGNED_PORT}{port}"));
+            ports.extend(assigned.and_then(|number| number.parse::<u16>().ok()));
             let members = Family::of(launch.shim)
                 .members()
                 .map_err(io_error("cannot read /proc"))?;
@@ -425,7 +427,9 @@ impl Engine {
         }
         if let Some(launch) = folder.launch()? {
             self.terminate(folder, &launch, grace)?;
-            self.ports.lock().remove(&launch.spec.session);
+            self.ports
+                .lock()
+                .retain(|_, holder| *holder != launch.spec.session);
             self.listeners.remove(&launch.spec.session);
         }
         for entry in fs::read_dir(&folder.path)? {

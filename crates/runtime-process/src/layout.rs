@@ -216,6 +216,11 @@ impl SessionFolder {
         self.path.join("hibernated.json")
     }
 
+    /// Its length is the number of processes that the shim has killed for the memory limit.
+    pub(crate) fn kills_file(&self) -> PathBuf {
+        self.path.join("kills")
+    }
+
     pub(crate) fn log_file(&self) -> PathBuf {
         self.path.join("log")
     }

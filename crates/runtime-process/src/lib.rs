@@ -485,8 +485,16 @@ impl ProcessRuntimeState {
         let folder = self.engine.layout.session(session);
         let session = session.clone();
         tokio::spawn(async move {
+            let report_kill = || {
+                if let Some(state) = weak.upgrade() {
+                    let session = session.clone();
+                    // Fails without receivers.
+                    let _ = state.events.send(RuntimeEvent::OutOfMemory { session, start_id });
+                }
+            };
             let waited = tokio::select! {
                 waited = wait_for_end(process, child) => waited,
+                never = memory::watch_kills(folder.clone(), report_kill) => match never {},
                 never = resume_after_program(folder, process) => match never {},
                 () = stopped.cancelled() => return,
             };

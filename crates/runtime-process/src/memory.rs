@@ -3,17 +3,25 @@
 //! `RLIMIT_DATA` is not suitable, because it also counts memory that is reserved but unused, such as thread stacks. Java
 //! would fail far below its limit.
 
+use std::convert::Infallible;
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use procfs::ProcResult;
 use procfs::process::Process;
 
+use crate::cgroup::Cgroup;
 use crate::family::Member;
+use crate::layout::SessionFolder;
 
 /// Interval between memory checks. Shorter peaks are not noticed.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Consecutive checks above the limit after which the whole session is killed. A process can evade its kill by changing its pid.
 pub(crate) const MAX_EXCESSES: u32 = 10;
+/// Interval at which the agent looks for new kills.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the processes to kill so that the others use at most `limit` bytes, each with its size. Chooses the largest ones,
 /// as the kernel would.
@@ -35,6 +43,36 @@ pub(crate) fn victims(members: &[Member], limit: u64) -> Vec<(Member, u64)> {
         total > limit
     });
     sizes
+}
+
+/// Adds one to the count of kills, which needs no disk space.
+pub(crate) fn count_kill(file: &Path) -> io::Result<()> {
+    let file = OpenOptions::new().create(true).append(true).open(file)?;
+    file.set_len(file.metadata()?.len() + 1)
+}
+
+/// Calls `report` whenever the kernel or the shim has killed further processes of a session.
+pub(crate) async fn watch_kills(folder: SessionFolder, report: impl Fn()) -> Infallible {
+    let file = folder.kills_file();
+    let running = regent_runtime::run_blocking(move || folder.running()).await;
+    let cgroups = running
+        .ok()
+        .flatten()
+        .map(|running| running.cgroups)
+        .unwrap_or_default();
+    let mut reported = None;
+    loop {
+        let (file, cgroups) = (file.clone(), cgroups.clone());
+        let count = move || {
+            let by_shim = fs::metadata(file).map_or(0, |file| file.len());
+            by_shim + cgroups.iter().map(Cgroup::memory_kills).sum::<u64>()
+        };
+        let kills = regent_runtime::run_blocking(count).await;
+        if reported.replace(kills).is_some_and(|earlier| kills > earlier) {
+            report();
+        }
+        tokio::time::sleep(REPORT_INTERVAL).await;
+    }
 }
 
 /// Returns the memory that counts against the limit.

@@ -12,6 +12,7 @@ use std::sync::Weak;
 use std::time::{Duration, Instant};
 
 use regent_linux::lifeline::poll_for;
+use regent_runtime::exec::MAIN_PID;
 use regent_types::exec::TerminalSize;
 use regent_types::stream::ExecRequest;
 use rustix::event::{PollFd, PollFlags};
@@ -216,7 +217,12 @@ impl<'a> Parent<'a> {
     fn exec(&self, request: &ExecRequest, client: &mut Client) -> io::Result<Vec<OwnedFd>> {
         let relay = Relay::new(&client.socket)?;
         let mode = if request.tty { Mode::Terminal } else { Mode::Pipes };
-        let mut command = enter::command(self.program, mode, request);
+        let mut request = request.clone();
+        let main = self
+            .main
+            .map(|pid| (MAIN_PID.to_owned(), pid.as_raw_pid().to_string()));
+        request.env.extend(main);
+        let mut command = enter::command(self.program, mode, &request);
         let streams = if request.tty {
             let controller =
                 rustix::pty::openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;

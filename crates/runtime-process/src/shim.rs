@@ -11,7 +11,7 @@ use std::fs;
 use std::io::{self, PipeReader, Read as _};
 use std::os::fd::{AsFd as _, RawFd};
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{ExitCode, ExitStatus};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -148,6 +148,7 @@ struct Supervisor<'a> {
     /// Output of the program. `None` after all processes have closed it.
     output: Option<PipeReader>,
     log: BoundedLog,
+    kills_file: PathBuf,
     /// Consecutive checks at which the session exceeded its memory limit.
     excesses: u32,
     /// The agent is stopping the session, and sends SIGTERM itself.
@@ -207,6 +208,7 @@ impl<'a> Supervisor<'a> {
             sandbox,
             output: Some(output),
             log,
+            kills_file: folder.kills_file(),
             excesses: 0,
             is_stopping,
         })
@@ -280,7 +282,11 @@ impl<'a> Supervisor<'a> {
         {
             return Ok(Exit::Fenced);
         }
-        is_out_of_memory |= self.running.cgroups.iter().any(Cgroup::ran_out_of_memory);
+        is_out_of_memory |= self
+            .running
+            .cgroups
+            .iter()
+            .any(|cgroup| cgroup.memory_kills() > 0);
         Ok(
             match self.status().map(|status| (status.code(), status.signal())) {
                 Some((Some(code), _)) => Exit::Code(code),
@@ -324,6 +330,8 @@ impl<'a> Supervisor<'a> {
         }
         for (victim, size) in &victims {
             victim.signal(Signal::KILL);
+            // After a failure, only the log tells of this kill.
+            let _ = memory::count_kill(&self.kills_file);
             self.note(&format!(
                 "killed a process of {size} bytes, because the session exceeded its memory limit of {limit} bytes"
             ));

@@ -33,7 +33,7 @@ pub enum RuntimeError {
     /// The start needs a home that this agent does not have.
     #[error(
         "the home of session {session} (id {home}) is not on this agent; put its files back, or restart the session with an \
-         empty home (--empty-home)"
+         empty home"
     )]
     HomeNotFound { session: SessionName, home: HomeId },
     /// The log was restored from a backup that is older than the last assignment of the home.

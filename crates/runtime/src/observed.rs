@@ -103,6 +103,13 @@ pub enum RuntimeEvent {
         /// Reason for users.
         reason: String,
     },
+    /// The memory limit has killed a process of a session, which may go on without it.
+    OutOfMemory {
+        /// Name of the session.
+        session: SessionName,
+        /// Its start.
+        start_id: StartId,
+    },
     /// The [`Scheduling`] of a started session may have changed.
     Rescheduled(Box<Observed>),
     /// Progress of a start that takes long.

@@ -97,9 +97,12 @@ pub struct StartNotes {
     pub home: HomeId,
     /// Health check, if the template has one.
     pub health_check: Option<SessionCheck>,
-    /// True if its main port is a TCP port.
+    /// True if its program must listen on the main port.
     #[serde(default)]
     pub has_port: bool,
+    /// Programs that the commands of its ports require.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub port_programs: BTreeSet<String>,
     /// True if its home outlives it.
     #[serde(default)]
     pub has_persistent_home: bool,
@@ -358,7 +361,11 @@ impl StartSpec {
             exclusive: payload.exclusive,
             port: spec.ports.first().map(|port| PortSpec {
                 container_port: Some(port.container_port).filter(|&port| port > 0),
-                ready_timeout: READY_TIMEOUT,
+                ready_timeout: if port.starts_on_demand() {
+                    Duration::ZERO
+                } else {
+                    READY_TIMEOUT
+                },
             }),
             network: spec.network.unwrap_or_default(),
             has_default_network: spec.network.is_none(),
@@ -401,10 +408,12 @@ impl StartSpec {
 
     /// Returns the parts that the runtime stores for the agent.
     pub fn notes(&self) -> StartNotes {
+        let ports = &self.container.ports;
         StartNotes {
             home: self.home.id,
             health_check: self.health_check.clone(),
-            has_port: ManifestPort::find(&self.container.ports, None).is_some(),
+            has_port: ManifestPort::find(ports, None).is_some() && self.serves_main_port(),
+            port_programs: ports.iter().flat_map(|port| port.requires.clone()).collect(),
             has_persistent_home: self.home.is_persistent,
             disk: self.disk,
             folders: self.folders.clone(),
@@ -445,6 +454,22 @@ impl StartSpec {
     /// See [`home_owner`].
     pub fn home_owner(&self) -> String {
         home_owner(&self.user, self.user_id)
+    }
+
+    /// Returns true if its own program serves the main port, and so gets `PORT`. Other programs in a session with a command for that
+    /// port would take it.
+    pub fn serves_main_port(&self) -> bool {
+        !self
+            .container
+            .ports
+            .first()
+            .is_some_and(ManifestPort::starts_on_demand)
+    }
+
+    /// Returns the variables of the template, with this path of the home in place of `$(HOME)`.
+    pub fn env_in(&self, home: &str) -> BTreeMap<String, String> {
+        let resolve = |(name, value): (&String, &String)| (name.clone(), value.replace("$(HOME)", home));
+        self.env.iter().map(resolve).collect()
     }
 
     /// Returns the environment variables that Regent sets in every runtime. Templates cannot override them.

@@ -2,6 +2,7 @@
 
 pub(crate) mod broker;
 pub(crate) mod clients;
+pub(crate) mod listed_ports;
 pub(crate) mod reasons;
 mod recent_accesses;
 pub(crate) mod usage;

@@ -14,7 +14,6 @@ pub(crate) mod browser;
 pub(crate) mod client_checks;
 pub(crate) mod exec;
 pub(crate) mod files;
-pub(crate) mod listed_ports;
 pub(crate) mod log;
 pub(crate) mod port;
 mod program;

@@ -245,7 +245,15 @@ pub struct StreamOpenFrame {
     pub url: String,
     /// Time for which the node waits, in milliseconds.
     pub timeout_ms: u64,
+    /// Settings of the requested port if it has a `command`. The agent starts that unless it runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_demand: Option<Box<crate::template::ManifestPort>>,
 }
+
+/// Key in the metadata of a session: the programs that its ports require and that it lacks, as a list.
+pub const MISSING_PROGRAMS: &str = "missingPrograms";
+/// Key in the metadata of a session: a value that changes whenever its program starts, also at a wake.
+pub const STARTED_AT: &str = "startedAt";
 
 /// Payload of `lease_campaign`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -162,7 +162,7 @@ pub struct ManifestSpec {
     /// Ports on which the program listens. The URL of a session refers to the first one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<ManifestPort>,
-    /// Environment variables.
+    /// Environment variables. In a value, `$(HOME)` stands for the home of the session.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub env: Vec<ManifestEnv>,
     /// Variables whose values users choose for each session, also if `allowEnv` is false.
@@ -291,7 +291,7 @@ pub enum Network {
 }
 
 /// A port of a template.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct ManifestPort {
@@ -313,6 +313,16 @@ pub struct ManifestPort {
     /// Show its pages in a frame that reports interruptions and reconnects. Only input then counts as use [default: no frame].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub viewer: Option<Viewer>,
+    /// Label of a button that opens the port [default: no button of its own].
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub display_name: String,
+    /// Program and arguments that serve the port, whose number is in `PORT`. The command starts at the first connection, and again
+    /// at the next one after it has ended [default: the program of the session serves the port].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub command: Vec<String>,
+    /// Programs that `command` needs: names in the `PATH` of the session, or absolute paths. Without them, the port is not offered.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub requires: Vec<String>,
 }
 
 /// Kind of the pages in the viewer: `screen` or `app`.
@@ -322,7 +332,7 @@ pub struct ManifestPort {
 pub enum Viewer {
     /// The page has no state of its own, like a remote desktop. It is loaded again after each interruption.
     Screen,
-    /// The page can have unsaved work and reconnects by itself, like an editor. It is loaded again only after a restart.
+    /// The page can have unsaved work and reconnects by itself, like an editor. Regent never loads it again.
     App,
 }
 
@@ -335,6 +345,11 @@ impl ManifestPort {
                 .find(|port| port.container_port == number && port.is_tcp()),
             None => ports.first().filter(|port| port.is_tcp()),
         }
+    }
+
+    /// Returns whether it has a program of its own, which starts at the first connection.
+    pub fn starts_on_demand(&self) -> bool {
+        !self.command.is_empty()
     }
 
     /// Returns whether its transport protocol is TCP.

@@ -46,6 +46,22 @@ pub(crate) async fn readiness_and_disk_limit_apply(target: &impl Target) {
     assert!(failed.exit.unwrap().out_of_disk, "{failed:?}");
 }
 
+/// Returns the cluster, in which the session `s` runs.
+pub(crate) async fn commands_of_ports_start_on_demand(target: &impl Target) -> TestCluster {
+    let mut cluster = TestCluster::with_single_agent(target, &[]).await;
+    cluster
+        .dev
+        .cli_output(&["agent", "cordon", cluster.dev.agent_id().as_str()]);
+    crate::port_commands::start_on_demand(
+        &mut cluster.dev,
+        cluster.processes[0],
+        target.sleeper(),
+        "httpd -f -p $PORT",
+    )
+    .await;
+    cluster
+}
+
 /// The leader is killed during ten starts, when some sessions run that the control plane does not know about yet. The
 /// next leader must adopt them all and start none twice.
 pub(crate) async fn killed_leader_does_not_cause_duplicate_starts(target: &impl Target) {

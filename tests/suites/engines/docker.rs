@@ -262,6 +262,14 @@ async fn agent_runs_unprivileged_in_the_sockets_group() {
 
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
+async fn commands_of_ports_start_on_demand() {
+    let engine = Engine::start();
+    let cluster = scenarios::commands_of_ports_start_on_demand(&engine).await;
+    crate::port_commands::memory_limit_is_explained(&cluster.dev).await;
+}
+
+#[tokio::test]
+#[ignore = "minutes: tests/suites/run.sh engines"]
 async fn readiness_and_disk_limit_apply() {
     scenarios::readiness_and_disk_limit_apply(&Engine::start()).await;
 }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use regent_runtime::{Exit, FULL_GRACE, Observed, ObservedState, SessionRef, StartId, StartSpec};
-use regent_types::frame::{CommandFrame, RemoveHome, SessionTarget, StopSession};
+use regent_types::frame::{CommandFrame, RemoveHome, STARTED_AT, SessionTarget, StopSession};
 use regent_types::{AgentId, FencingToken, HomeId, Revision, SessionName};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -155,6 +155,9 @@ pub fn result_of(observed: &Observed) -> Value {
     }
     if let Some(port) = observed.port {
         metadata.insert("port".to_owned(), port.into());
+    }
+    if let Some(time) = observed.started_at_ms {
+        metadata.insert(STARTED_AT.to_owned(), time.into());
     }
     let mut result = json!({ "url": observed.url, "metadata": metadata });
     if let Some(limit) = observed.notes.disk {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use regent_client::clock::boot_ms;
 use regent_panics::contain;
 use regent_runtime::{Exit, FULL_GRACE, Observed, ObservedState, RuntimeEvent, StartId};
-use regent_types::SessionName;
 use regent_types::frame::CommandFrame;
+use regent_types::{SessionName, Time};
 
 use super::{AgentService, MAX_TAKEOVER_TIMEOUT, TAKEOVER_TIMEOUT, TaskResult};
 use crate::execute::Takeover;
@@ -130,6 +130,14 @@ impl AgentService {
             RuntimeEvent::Changed { observed, reason } => {
                 tracing::info!(session = %observed.session, reason, "session changed");
                 self.controller.changed(boot_ms(), *observed, reason);
+            }
+            RuntimeEvent::OutOfMemory { session, start_id } => {
+                tracing::info!(%session, "a process of the session ran out of memory");
+                // The time tells this kill from the previous one. Whole seconds limit the changes of the record.
+                let now = Time(crate::clock::unix_ms() / 1000 * 1000);
+                let reason =
+                    format!("at {now}, the session ran out of memory, and its largest program was ended");
+                self.controller.notice(boot_ms(), session, start_id, reason);
             }
             RuntimeEvent::Rescheduled(observed) => {
                 self.rescheduled(&observed);

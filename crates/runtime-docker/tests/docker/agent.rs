@@ -160,8 +160,7 @@ pub(crate) fn with_port(spec: StartSpec, port: u16) -> StartSpec {
                 container_port: port,
                 protocol: "TCP".to_owned(),
                 app_protocol: regent_types::template::AppProtocol::Http,
-                host: None,
-                viewer: None,
+                ..Default::default()
             }],
             ..spec.container
         },

@@ -342,8 +342,7 @@ pub(crate) fn with_port(mut spec: StartSpec, port: u16, ready_timeout: Duration)
         container_port: port,
         protocol: "TCP".to_owned(),
         app_protocol: regent_types::template::AppProtocol::Http,
-        host: None,
-        viewer: None,
+        ..Default::default()
     }];
     spec
 }

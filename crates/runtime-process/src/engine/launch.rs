@@ -4,6 +4,7 @@
 //! be found. After an error, the caller must remove what was created.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fs::{self, Permissions};
 use std::io;
 use std::net::{Ipv4Addr, TcpListener};
@@ -15,6 +16,7 @@ use std::time::Duration;
 
 use regent_linux::files;
 use regent_linux::lifeline::ProcessId;
+use regent_runtime::exec::ASSIGNED_PORT;
 use regent_runtime::{ObservedState, RuntimeError, StartSpec};
 use regent_types::SessionName;
 use regent_types::template::Network;
@@ -208,6 +210,9 @@ impl Engine {
             .count()
             > 0;
         let mut program = self.program(spec, home, port, sandbox.as_ref());
+        if sandbox.is_none() {
+            program.env.extend(self.ports_for_commands(spec, port)?);
+        }
         if !has_memory_controller && let Some(bytes) = spec.memory_bytes {
             // Java reads limits only from a real control group. This changes only its default, so `-Xmx` still applies.
             let options = program.env.entry("JAVA_TOOL_OPTIONS".to_owned()).or_default();
@@ -254,9 +259,10 @@ impl Engine {
             .regent_env()
             .into_iter()
             .chain([("HOME", home.to_string_lossy().into_owned())]);
+        let port = port.filter(|_| spec.serves_main_port());
         let fixed = fixed.chain(port.map(|port| ("PORT", port.to_string())));
         let mut env: BTreeMap<String, String> = defaults.map(|(name, value)| (name.to_owned(), value)).into();
-        env.extend(spec.env.clone());
+        env.extend(spec.env_in(&home.to_string_lossy()));
         env.extend(fixed.map(|(name, value)| (name.to_owned(), value)));
         let resolve = |text: &str| text.replace("{regent}", &regent.to_string_lossy());
         let path = if spec.command == "regent" {
@@ -272,16 +278,34 @@ impl Engine {
         }
     }
 
-    /// Returns a free loopback port that this process has not assigned to another session.
+    /// Assigns a port of the machine to each port with a command. Returns the variables that name them.
+    fn ports_for_commands(
+        &self,
+        spec: &StartSpec,
+        main: Option<u16>,
+    ) -> io::Result<BTreeMap<String, String>> {
+        let mut variables = BTreeMap::new();
+        let ports = spec.container.ports.iter().enumerate();
+        for (index, port) in ports.filter(|(_, port)| port.starts_on_demand()) {
+            let assigned = match main {
+                Some(main) if index == 0 => main,
+                Some(_) | None => self.free_port(&spec.session)?,
+            };
+            variables.insert(
+                format!("{ASSIGNED_PORT}{}", port.container_port),
+                assigned.to_string(),
+            );
+        }
+        Ok(variables)
+    }
+
+    /// Returns a free loopback port that this process has not assigned yet.
     fn free_port(&self, session: &SessionName) -> io::Result<u16> {
         let mut ports = self.ports.lock();
         for _ in 0..MAX_PORT_ATTEMPTS {
             let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
-            if !ports
-                .iter()
-                .any(|(holder, held)| *held == port && holder != session)
-            {
-                ports.insert(session.clone(), port);
+            if let Entry::Vacant(free) = ports.entry(port) {
+                free.insert(session.clone());
                 return Ok(port);
             }
         }

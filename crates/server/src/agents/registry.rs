@@ -353,6 +353,7 @@ mod tests {
             target: StreamTarget::Port(PortTarget(None)),
             url: String::new(),
             timeout_ms: 1,
+            on_demand: None,
         };
         let sent = std::iter::repeat_with(|| registry.request_stream(&agent, Epoch(7), request()));
         assert_eq!(sent.take_while(Option::is_some).count(), STREAM_REQUEST_QUEUE);

@@ -6,6 +6,11 @@ use regent_types::template::{AppProtocol, ManifestPort, ManifestSpec};
 
 use crate::api::error::{ApiError, Result};
 
+/// Entries of `requires`. Each agent looks for those of the templates every few seconds.
+const MAX_REQUIRED: usize = 16;
+/// Length of one of them in bytes.
+const MAX_PROGRAM_BYTES: usize = 255;
+
 /// Rejects ports that are invalid or whose settings contradict each other. The error names the field.
 pub(super) fn check(spec: &ManifestSpec) -> Result<()> {
     let mut seen = BTreeSet::new();
@@ -35,6 +40,21 @@ pub(super) fn check(spec: &ManifestSpec) -> Result<()> {
         if port.viewer.is_some() && (!port.is_tcp() || port.app_protocol == AppProtocol::Tcp) {
             return invalid("viewer", "requires a TCP port with `appProtocol` http or https");
         }
+        if port.starts_on_demand() && !port.is_tcp() {
+            return invalid("command", "requires a TCP port");
+        }
+        if port.command.first().is_some_and(String::is_empty)
+            || port.command.iter().any(|word| word.contains('\0'))
+        {
+            return invalid("command", "must begin with a program, and contain no NUL byte");
+        }
+        if !port.requires.is_empty() && !port.starts_on_demand() {
+            return invalid(
+                "requires",
+                "needs a `command`; for the program of the session, use `spec.requires`",
+            );
+        }
+        check_programs(&format!("spec.ports[{n}].requires"), &port.requires)?;
         match &port.host {
             Some(_) if !port.is_tcp() || port.app_protocol == AppProtocol::Tcp => {
                 return invalid("host", "requires a TCP port with `appProtocol` http or https");
@@ -53,6 +73,27 @@ pub(super) fn check(spec: &ManifestSpec) -> Result<()> {
     if checked.is_some_and(|port| port.app_protocol == AppProtocol::Tcp) {
         let message = "refers to a port with `appProtocol: tcp`; use `healthCheck.tcp`, or another port";
         return Err(ApiError::field("spec.healthCheck.http", message));
+    }
+    let tcp = spec.health_check.as_ref().and_then(|check| check.tcp.as_ref());
+    let checked = checked.or_else(|| ManifestPort::find(&spec.ports, tcp?.port));
+    if checked.is_some_and(ManifestPort::starts_on_demand) {
+        let message =
+            "refers to a port with a `command`, which is closed until its first visit; check another port";
+        return Err(ApiError::field("spec.healthCheck", message));
+    }
+    Ok(())
+}
+
+/// Checks the list `requires` of a template or of a port.
+pub(super) fn check_programs(field: &str, names: &[String]) -> Result<()> {
+    let is_program = |name: &String| {
+        (1..=MAX_PROGRAM_BYTES).contains(&name.len())
+            && !name.contains(char::is_control)
+            && (name.starts_with('/') || !name.contains('/'))
+    };
+    if names.len() > MAX_REQUIRED || !names.iter().all(is_program) {
+        let message = format!("must list at most {MAX_REQUIRED} programs, by name or by absolute path");
+        return Err(ApiError::field(field, message));
     }
     Ok(())
 }
@@ -113,6 +154,13 @@ mod tests {
             ),
             (json!({"appProtocol": "tcp", "host": "a"}), "ports[0].host"),
             (json!({"appProtocol": "tcp"}), "healthCheck.http"),
+            (json!({"protocol": "UDP", "command": ["a"]}), "ports[0].command"),
+            (json!({"requires": ["a"]}), "ports[0].requires"),
+            (
+                json!({"command": ["a"], "requires": ["a/b"]}),
+                "ports[0].requires",
+            ),
+            (json!({"command": ["a"]}), "spec.healthCheck"),
         ] {
             assert!(rejection(port).unwrap().contains(field), "{field}");
         }

@@ -8,10 +8,12 @@ use regent_stream::{BoxedDuplex, ByteStream};
 use regent_types::frame::StreamOpenFrame;
 use regent_types::save::HomeJob;
 use regent_types::session::SessionState;
-use regent_types::stream::{StreamId, StreamReply, StreamTarget};
+use regent_types::stream::{PortTarget, StreamId, StreamReply, StreamTarget};
+use regent_types::template::ManifestPort;
 use regent_types::{AgentId, Code, Problem, SessionName, StartId};
 use tokio::time::{Instant, timeout_at};
 
+use super::listed_ports;
 use super::reasons::{RECONNECT_TIMEOUT, agent_offline, describe_for_guest, is_open};
 use crate::agents::waiting_streams::WaitingStreams;
 use crate::leader::client::{LeaderClient, StreamRequestError};
@@ -213,6 +215,17 @@ impl StreamBroker {
         (session.id == target.start.session).then(|| session.clone())
     }
 
+    /// Returns the settings of the target if it is a port with a command.
+    fn port_with_command(&self, target: &SessionTarget) -> Option<ManifestPort> {
+        let StreamTarget::Port(PortTarget(number)) = target.target else {
+            return None;
+        };
+        let ports = listed_ports::all(&*self.session_of(target)?);
+        ManifestPort::find(&ports, number)
+            .filter(|port| port.starts_on_demand())
+            .cloned()
+    }
+
     /// Returns the agent of the session. Fails if the session does not run, unless the target is its log.
     fn agent_of(&self, target: &SessionTarget) -> Result<Arc<Agent>, Box<Problem>> {
         let view = self.leader.node().view();
@@ -251,6 +264,7 @@ impl StreamBroker {
             url: self.url.clone(),
             timeout_ms: u64::try_from(deadline.saturating_duration_since(Instant::now()).as_millis())
                 .unwrap_or(u64::MAX),
+            on_demand: self.port_with_command(target).map(Box::new),
         };
         self.leader
             .request_stream(connection.node, agent.id.clone(), connection.epoch, &frame)

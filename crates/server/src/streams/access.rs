@@ -10,11 +10,11 @@ use regent_state::{Caller, Idempotency, Operation, Outcome, Permission, Request}
 use regent_types::template::ManifestPort;
 use regent_types::{Code, SessionName};
 
-use super::listed_ports;
 use crate::api::error::{ApiError, Result};
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::clients::{Activity, StreamClient};
+use crate::relay::listed_ports;
 
 /// Registers a client and audits its access. Each program has an event of its own. Other accesses share one for some minutes.
 pub(super) async fn admit(

@@ -11,23 +11,11 @@ use regent_types::template::{LOCAL_IMAGE_PREFIX, ManifestSpec};
 use super::{check_count, check_text, is_object_name};
 use crate::api::error::{ApiError, Result};
 use crate::api::validate;
-
-/// Entries of `requires`. Each agent looks for them every few seconds.
-const MAX_REQUIRED: usize = 16;
-/// Length of one of them in bytes.
-const MAX_PROGRAM_BYTES: usize = 255;
+use crate::http::template_ports::check_programs;
 
 /// Returns the placement of a template, with the software that it requires.
 pub(super) fn placement(spec: &ManifestSpec) -> Result<record::Placement> {
-    let is_program = |name: &String| {
-        (1..=MAX_PROGRAM_BYTES).contains(&name.len())
-            && !name.contains(char::is_control)
-            && (name.starts_with('/') || !name.contains('/'))
-    };
-    if spec.requires.len() > MAX_REQUIRED || !spec.requires.iter().all(is_program) {
-        let message = format!("must list at most {MAX_REQUIRED} programs, by name or by absolute path");
-        return Err(ApiError::field("spec.requires", message));
-    }
+    check_programs("spec.requires", &spec.requires)?;
     let mut placement = validate::placement("spec.placement", &spec.placement)?;
     placement.software.extend(spec.requires.iter().cloned());
     if spec.base_image.starts_with(LOCAL_IMAGE_PREFIX) {
