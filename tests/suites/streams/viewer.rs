@@ -14,7 +14,7 @@ use crate::homes::run;
 
 const SERVE: &str = r#"cd; echo "<title>start $REGENT_GENERATION</title><script>$0</script>" > index.html
     exec /usr/bin/python3 -m http.server --bind 127.0.0.1 "$PORT""#;
-const POLL: &str = "setInterval(() => fetch('/', {cache: 'no-store'}).then((it) => it.status == 409 && location.reload()), 500)";
+const POLL: &str = "setInterval(() => fetch('/', {cache: 'no-store'}).then((it) => it.status == 503 && location.reload()), 500)";
 /// Returns the notice, or else the title of the tab and the unsaved work of its page.
 const VIEW: &str =
     "return notice.hidden ? `${document.title}, ${frames[0].work ?? 'fresh'}` : notice.innerText";
@@ -40,7 +40,14 @@ async fn tab_returns_after_a_silent_node_and_a_restart() {
         tab.shows(VIEW, &format!("start 1, {work}")).await;
 
         run(&tab.dev, "session restart page");
-        tab.shows(VIEW, "start 2, fresh").await;
+        // Regression: the viewer reloaded a page that had the only copy of some work.
+        tab.shows(VIEW, "The programs of this session have ended").await;
+        tab.browser
+            .run("notice.querySelector('button').click()")
+            .await
+            .unwrap();
+        let start = if viewer == "app" { 1 } else { 2 };
+        tab.shows(VIEW, &format!("start {start}, {work}")).await;
     }
 }
 
@@ -63,8 +70,6 @@ async fn forgotten_tab_lets_its_session_sleep_until_a_key() {
     let tab = Tab::open(Some("app"), "15s").await;
     tab.shows(VIEW, "start 1").await;
     tab.shows(VIEW, "The session sleeps").await;
-    tab.shows("return frames[0].document.body.innerText", "The session sleeps")
-        .await;
     session_state(&tab.dev.client(), &tab.session, SessionState::Hibernated).await;
 
     tab.browser.type_text("x").await;

@@ -9,6 +9,10 @@ const LOAD_TIMEOUT_MS = 150000;
 const SCREEN_TIMEOUT_SHARE = 0.9;
 /** Time between the keys of a paste and its event. */
 const PASTE_DELAY_MS = 100;
+/** Time before the deadline of a drain at which its dismissed notice returns. */
+const LAST_CALL_MS = 300000;
+/** Connections that a browser keeps to one host. */
+const POOL_SIZE = 6;
 const RECONNECTS = 'This tab reconnects by itself.';
 
 const frame = document.getElementById('program');
@@ -22,13 +26,20 @@ let lastInputAt = Date.now();
 let hasNewInput = false;
 let isAsleep = false;
 let reachableNodes = 0;
+/** Last status in which the session was open. */
+let lastOpen = null;
+/** Title and text about a restart or a limit, until the user dismisses them. */
+let news = null;
+let dismissedDrain = null;
+let dismiss = () => {};
 
 document.cookie = 'regent-viewer=1; Path=/; SameSite=Lax';
-// The login of an app needs another tab, because this one may have unsaved work.
-notice.querySelector('a').target = isScreen ? '_self' : '_blank';
+notice.querySelector('button').addEventListener('click', () => dismiss());
 addEventListener('focus', () => notice.hidden && frame.focus());
+shieldApp();
 frame.addEventListener('load', () => {
   listen(window);
+  shieldApp();
   loadingSince = null;
   if (!showsProgram()) return;
   reveal();
@@ -39,7 +50,18 @@ frame.addEventListener('load', () => {
 for (;;) {
   listen(window);
   adapt(await readStatus());
-  await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
+  await pause(POLL_INTERVAL_MS);
+}
+
+/** Shields the page in the frame, and its successor before that has loaded its scripts. */
+function shieldApp() {
+  if (isScreen || !frame.contentDocument) return;
+  connections.shield(frame.contentWindow);
+  frame.contentWindow.addEventListener('pagehide', shieldSuccessor);
+}
+
+function shieldSuccessor() {
+  setTimeout(shieldApp);
 }
 
 /** Listens for input in a window and its frames. Adding the same listener again has no effect. */
@@ -84,7 +106,7 @@ function answerReadsWithPastes(view) {
   view.addEventListener('paste', keep, { capture: true });
 
   const take = async () => {
-    await new Promise((resolve) => setTimeout(resolve, PASTE_DELAY_MS));
+    await pause(PASTE_DELAY_MS);
     const content = pasted;
     pasted = null;
     if (!content) throw new DOMException('the user has to paste', 'NotAllowedError');
@@ -101,6 +123,7 @@ async function readStatus() {
     const response = await fetch('/.regent/status', { method, cache: 'no-store', signal: AbortSignal.timeout(STATUS_TIMEOUT_MS) });
     const body = await response.json();
     if (response.status === 401) return { state: 'loggedOut' };
+    if (body.code === 'not_serving') return { state: 'unreachable' };
     if (!response.ok) return { state: 'refused', detail: body.detail };
     // The answer shows the state before the wake, and a session that is still going to sleep needs another request.
     if (method === 'POST' && body.state === 'asleep') {
@@ -114,15 +137,18 @@ async function readStatus() {
 }
 
 function adapt(status) {
+  if (status.state !== 'open') connections.hold();
   switch (status.state) {
     case 'open':
       isAsleep = false;
       if (isScreen && Date.now() - lastInputAt > (status.idleTimeoutMs ?? Infinity) * SCREEN_TIMEOUT_SHARE) {
         return interrupt('Disconnected after a time without input', 'Click or press a key to continue.');
       }
-      // The stream may pass through another node than the status. If that node falls silent, the picture only freezes.
-      if (isScreen && status.reachableNodes < reachableNodes) shownStart = null;
+      // The page may use another node than the status. If that node falls silent, the page only freezes.
+      if (status.reachableNodes < reachableNodes) leaveNode();
       reachableNodes = status.reachableNodes;
+      noteNews(status);
+      connections.release();
       return connect(status.start);
     case 'asleep':
       // The reason why a wake was refused stays until the next attempt.
@@ -132,23 +158,55 @@ function adapt(status) {
     case 'waking':
       return interrupt('Waking the session', '');
     case 'waiting':
-      return interrupt('Waiting for the session', `${status.detail}. ${RECONNECTS}`);
+    case 'ended': {
+      const { detail, next } = status;
+      const title = status.state === 'ended' ? 'The session has ended' : 'Waiting for the session';
+      const kept = isScreen ? '' : 'Keep this tab open: it may have the only copy of your latest changes.';
+      const text = [`${detail}.`, next?.explanation ?? (status.state === 'ended' ? '' : RECONNECTS), kept];
+      return interrupt(title, text.filter(Boolean).join(' '), '', next?.label && { label: next.label, url: status.console });
+    }
     case 'loggedOut':
-      return interrupt('Your login has ended', '', status.state);
+      return interrupt('Your login has ended', '', status.state, { label: 'Log in again', url: '' });
     case 'refused':
       return interrupt('The session cannot be opened', status.detail, status.state);
     default:
+      leaveNode();
       return interrupt('No connection to the cluster', RECONNECTS);
+  }
+}
+
+/** Gives up the connections that may lead to a silent node, also the idle ones that the browser keeps. */
+function leaveNode() {
+  if (isScreen && shownStart !== null) shownStart = '';
+  connections.breakAll();
+  for (let n = 0; n < POOL_SIZE; n++) {
+    fetch(`/.regent/status?${n}`, { cache: 'no-store', signal: AbortSignal.timeout(POLL_INTERVAL_MS) }).catch(() => {});
+  }
+}
+
+/** Compares a status with the previous one, and keeps what the user should know. */
+function noteNews(status) {
+  const before = lastOpen;
+  lastOpen = { ...status, startedAt: status.startedAt ?? (status.start === before?.start ? before.startedAt : null) };
+  if (!before) return;
+  const hasRestarted = status.start !== before.start || (before.startedAt && lastOpen.startedAt !== before.startedAt);
+  if (hasRestarted) {
+    const cause = status.reason ? `${status.reason}.` : 'It was stopped in the meantime.';
+    const work = isScreen ? '' : ' This page may have the only copy of your latest text: save or copy it before you reload.';
+    news = ['The programs of this session have ended', `${cause} Running commands and variables are gone.${work}`];
+  } else if (status.reason && status.reason !== before.reason) {
+    news = ['Notice', `${status.reason}.`];
   }
 }
 
 function connect(start) {
   const isStuck = loadingSince !== null && Date.now() - loadingSince > LOAD_TIMEOUT_MS;
   const hasFailed = !showsProgram() && (loadingSince === null || isStuck);
-  if (start !== shownStart || hasFailed) {
+  // The page of an app may have the only copy of some work, so only the user reloads it.
+  const isOutdated = start !== shownStart && (isScreen || !showsProgram());
+  if (isOutdated || hasFailed) {
     shownStart = start;
     loadingSince = Date.now();
-    // Before a reload, the browser asks the user if the page has unsaved work.
     if (frame.contentDocument?.URL.startsWith(location.origin)) frame.contentWindow.location.reload();
     else frame.contentWindow.location.replace(location.href);
   }
@@ -163,7 +221,7 @@ function showsProgram() {
   return ![401, 409, 502, 503, 504].includes(navigation?.responseStatus);
 }
 
-/** Hides the notice, and gives the tab the address, title and icon of the frame. */
+/** Ends the notice of an interruption, and gives the tab the address, title and icon of the frame. */
 function reveal() {
   const page = frame.contentDocument;
   if (page.URL !== location.href) history.replaceState(null, '', page.URL);
@@ -171,14 +229,33 @@ function reveal() {
   const icon = document.querySelector('link');
   const wanted = page.querySelector('link[rel~=icon]')?.href ?? icon.href;
   if (icon.href !== wanted) icon.href = wanted;
-  if (!notice.hidden) {
-    notice.hidden = true;
-    frame.focus();
-  }
+  const wasInterrupted = !notice.hidden && notice.dataset.state !== 'news';
+  if (!showNews()) notice.hidden = true;
+  if (wasInterrupted) frame.focus();
 }
 
-function interrupt(title, detail, state) {
-  show(title, detail, state);
+/** Shows a coming drain, or else the latest news. Returns false if the user has dismissed both. */
+function showNews() {
+  const deadline = Date.parse(lastOpen?.drainDeadline);
+  const drain = `${deadline} ${deadline - Date.now() < LAST_CALL_MS}`;
+  const hide = (forget) => () => {
+    forget();
+    if (!showNews()) notice.hidden = true;
+    frame.focus();
+  };
+  if (deadline && drain !== dismissedDrain) {
+    const time = new Date(deadline).toLocaleString([], { weekday: 'short', hour: 'numeric', minute: '2-digit' });
+    show(`The programs of this session end by ${time}`, 'Its machine is being drained. Save your work before that.', 'news');
+    dismiss = hide(() => (dismissedDrain = drain));
+    return true;
+  }
+  if (news) show(...news, 'news');
+  dismiss = hide(() => (news = null));
+  return news !== null;
+}
+
+function interrupt(title, detail, state, link) {
+  show(title, detail, state, link);
   if (isScreen && shownStart !== null) {
     shownStart = null;
     frame.contentWindow.location.replace('about:blank');
@@ -186,12 +263,18 @@ function interrupt(title, detail, state) {
   }
 }
 
-function show(title, detail, state = '') {
-  const [heading, text, login] = notice.children;
+function show(title, detail, state = '', link = null) {
+  const [heading, text, anchor, button] = notice.children;
   // A screen reader would repeat a text that is set again.
   if (heading.textContent !== title) heading.textContent = title;
-  if (text.textContent !== detail) text.textContent = detail;
-  login.hidden = state !== 'loggedOut';
+  const local = detail.replace(/\d{4}-\d\d-\d\dT[\d:.]+Z/g, (time) => new Date(time).toLocaleString());
+  if (text.textContent !== local) text.textContent = local;
+  anchor.hidden = !link;
+  if (link && anchor.textContent !== link.label) anchor.textContent = link.label;
+  if (link) anchor.href = link.url;
+  // Another tab keeps the unsaved work in this one.
+  anchor.target = isScreen && state === 'loggedOut' ? '_self' : '_blank';
+  button.hidden = state !== 'news';
   notice.dataset.state = state;
   notice.hidden = false;
 }

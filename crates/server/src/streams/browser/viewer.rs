@@ -2,8 +2,9 @@
 //!
 //! 1. A tab requests a page. If the program answers with HTML, the tab gets the viewer instead, which loads the same address in
 //!    its frame.
-//! 2. The viewer asks for the [`status`] of the session every few seconds. It explains an interruption, and loads the frame again
-//!    afterwards. The viewer itself never navigates, so it outlives nodes and machines.
+//! 2. The viewer asks for the [`status`] of the session every few seconds. It explains interruptions, drains and restarts. The
+//!    viewer itself never navigates, so it outlives nodes and machines. It loads a screen again after an interruption. An app may
+//!    have the only copy of some work, so it stays, and its connections wait (`connections.js`).
 //! 3. It reports the user's input with the same request. A cookie marks all other requests of that browser as passive, so a
 //!    forgotten tab neither keeps the session awake nor wakes it.
 //!
@@ -13,7 +14,10 @@
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{Html, IntoResponse as _, Response};
-use regent_state::record::Session;
+use regent_state::record::{Session, Sleep};
+use regent_types::Time;
+use regent_types::frame::STARTED_AT;
+use regent_types::next_action::NextAction;
 use regent_types::stream::PortTarget;
 use regent_types::template::{ManifestPort, Viewer};
 use serde::Serialize;
@@ -26,7 +30,7 @@ use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::clients::Activity;
 use crate::relay::reasons::{RECONNECT_TIMEOUT, agent_offline, is_asleep, is_open};
-use crate::streams::wake::{describe_for, ended, wake};
+use crate::streams::wake::{describe_for, is_guest, next_action, wake};
 
 /// Path of [`status`]. Requests to it never reach the session.
 pub(super) const STATUS_PATH: &str = "/.regent/status";
@@ -35,6 +39,7 @@ const COOKIE: &str = "regent-viewer";
 const PAGE: &str = concat!(
     include_str!("viewer.html"),
     "<script type=\"module\">",
+    include_str!("connections.js"),
     include_str!("viewer.js"),
     "</script>"
 );
@@ -127,14 +132,27 @@ fn is_page(response: &Response) -> bool {
 enum Status {
     Open {
         start: String,
+        /// Changes if the program starts again within one start, as at the wake of a stopped container.
+        started_at: Option<u64>,
+        /// Why the session was restarted, or what a limit did to it. Empty for guests.
+        reason: String,
+        drain_deadline: Option<Time>,
         idle_timeout_ms: Option<u64>,
-        /// A drop tells of a failed node, which may have carried the stream of a screen.
+        /// A drop tells of a failed node, which may have carried a connection of the page.
         reachable_nodes: usize,
     },
     Asleep,
-    Waiting {
-        detail: String,
-    },
+    Waiting(Interruption),
+    Ended(Interruption),
+}
+
+/// Reason why a session cannot be opened, with its next action.
+#[derive(Serialize)]
+struct Interruption {
+    detail: String,
+    next: Option<NextAction>,
+    /// Page that has the button for that action.
+    console: String,
 }
 
 /// Answers with the state of a session. `POST` first records input, which wakes the session or restarts its idle timeout.
@@ -144,41 +162,52 @@ pub(super) async fn status(
     session: &Session,
     port: PortTarget,
     method: Method,
+    console: String,
 ) -> Result<Response> {
     if app.stream_clients().is_cut_off() {
         return Err(not_serving("this node is cut off from its cluster"));
     }
-    if session.state.is_final() {
-        return Err(ended(app, caller, session));
-    }
-    if method == Method::POST {
+    if method == Method::POST && !session.state.is_final() {
         wake(app, caller, session).await?;
         app.stream_clients().record_use(session);
     }
 
-    let offline = agent_offline(
-        &app.node().view().state,
-        session,
-        app.node().cluster_now(),
-        RECONNECT_TIMEOUT,
-    );
-    let status = if is_asleep(session) {
+    let state = &app.node().view().state;
+    let offline = agent_offline(state, session, app.node().cluster_now(), RECONNECT_TIMEOUT);
+    let interruption = |detail| Interruption {
+        detail,
+        next: next_action(app, state, caller, session),
+        console,
+    };
+    // A stopped session may be able to wake on another machine.
+    let needs_its_machine = session.state.sleep() != Some(Sleep::Stopped);
+    let status = if session.state.is_final() {
+        Status::Ended(interruption(describe_for(app, caller, session)))
+    } else if offline.is_some() && needs_its_machine {
+        Status::Waiting(interruption(format!(
+            "the machine of session {} is offline",
+            session.name
+        )))
+    } else if is_asleep(session) {
         Status::Asleep
-    } else if offline.is_some() {
-        Status::Waiting {
-            detail: format!("the machine of session {} is offline", session.name),
-        }
     } else if is_open(session, Some(port)) {
         let members = app.node().status().members;
+        let metadata: serde_json::Value = serde_json::from_str(&session.metadata).unwrap_or_default();
+        let reason = if is_guest(app, caller, session) {
+            String::new()
+        } else {
+            session.message().into_owned()
+        };
         Status::Open {
             reachable_nodes: members.iter().filter(|member| member.reachable).count(),
             start: session.start().to_string(),
+            started_at: metadata[STARTED_AT].as_u64(),
+            reason,
+            drain_deadline: session.drain_deadline.map(Time::from),
             idle_timeout_ms: session.options.idle_timeout,
         }
     } else {
-        Status::Waiting {
-            detail: describe_for(app, caller, session),
-        }
+        Status::Waiting(interruption(describe_for(app, caller, session)))
     };
     Ok((
         [(header::CACHE_CONTROL, "no-store")],
