@@ -36,10 +36,11 @@ spec:
       # Regent has already authenticated the user, and the guard keeps the pages in the session's own browser out.
       regent-guard-port "${PORT:-8080}" "$run/http" &
       # The dual mode and the apps would contact other servers.
+      # With its sharing, Selkies shows the screen to several tabs at once.
       # Without the streaming mode, a still picture is not encoded. A tab that has missed a change gets it with the next keyframe.
       env HOME="$run" selkies --unix-socket "$run/http" --enable-basic-auth false --enable-dual-mode false \
         --ui-sidebar-show-apps false --video-streaming-mode false --framerate 30 --file-manager-path "$HOME/Downloads" \
-        --ui-title Browser --enable-sharing false --second-screen false --gamepad-enabled false --printing-enabled false \
+        --ui-title Browser --ui-sidebar-show-sharing false --second-screen false --gamepad-enabled false --printing-enabled false \
         --ui-sidebar-show-gamepads false --ui-sidebar-show-webcam false --keyframe-interval 5 &
       stream=$!
 

@@ -3,15 +3,18 @@
 # Each download that apt does not verify must have a hash from locks/. `regent template install` embeds all of these files.
 #
 #   sudo deploy/templates/install.sh NAME...
+#
+# `workspace` has all its tools. The names code-server, desktop and jupyterlab install it with only those.
 set -eu
 # Sessions run as other users, who must be able to read the programs.
 umask 022
 PATH=/usr/sbin:/usr/bin:/sbin:/bin
 
-NAMES='browser code-server desktop headless-chromium jupyterlab notebook postgresql shell'
-SSH='git libnss-wrapper openssh-server rsync'
+NAMES='browser headless-chromium postgresql shell workspace, or its tools code-server desktop jupyterlab'
+SSH='git libnss-wrapper openssh-server rsync tmux xauth'
 PYTHON='ca-certificates python3-venv'
 GUARD=nginx-light
+EVERYDAY='curl less nano procps'
 SCREEN='dbus-x11 fonts-dejavu-core fonts-liberation fonts-noto-color-emoji fonts-wqy-microhei libgbm1 libxkbcommon0 procps pulseaudio
   pulseaudio-utils x11-xserver-utils xclip xdotool xvfb'
 XFCE='elementary-xfce-icon-theme greybird-gtk-theme librsvg2-common mousepad thunar xdg-utils xfce4-panel xfce4-session xfce4-settings
@@ -36,20 +39,15 @@ main() {
   case $packages in *"$GUARD"*) install "$here/guard-port.sh" /usr/local/bin/regent-guard-port ;; esac
   for name; do
     case $name in
-      # Agents look for the links, so each comes last.
-      browser | desktop)
-        install_from_pypi /opt/selkies selkies
-        ln -sf /opt/selkies/bin/selkies /usr/local/bin/
-        ;;
-      code-server) install_code_server ;;
-      jupyterlab)
+      browser) install_selkies ;;
+      code-server) install_code_server; install_environment ;;
+      desktop) install_selkies; install_environment ;;
+      jupyterlab) install_jupyterlab; install_environment ;;
+      workspace)
+        if has_lock code-server; then install_code_server; else echo "warning: there is no editor for $platform" >&2; fi
+        install_selkies
         install_jupyterlab
-        ln -sf /opt/jupyter/bin/jupyter-lab /usr/local/bin/
-        ;;
-      notebook)
-        install_jupyterlab
-        install_from_pypi /opt/jupyter notebook
-        ln -sf /opt/jupyter/bin/jupyter-notebook /usr/local/bin/
+        install_environment
         ;;
     esac
     echo "installed $name"
@@ -61,8 +59,10 @@ fail() {
   exit 1
 }
 
+has_lock() { grep -q "^$platform " "$locks/$1.txt"; }
+
 packages_of() {
-  if [ "$1" = code-server ] && ! grep -q "^$platform " "$locks/code-server.txt"; then
+  if [ "$1" = code-server ] && ! has_lock code-server; then
     fail "cannot install code-server: its lock file has no packages for $platform; name only the other templates"
   fi
   chromium=chromium
@@ -71,13 +71,15 @@ packages_of() {
     reason="Ubuntu's browsers are snaps, which do not run in sessions"
     case $1 in
       browser | headless-chromium) fail "cannot install $1: $reason; use Debian, or a container" ;;
-      desktop) echo "warning: the desktop gets no browser: $reason" >&2 ;;
+      desktop | workspace) echo "warning: the desktop gets no browser: $reason" >&2 ;;
     esac
   fi
+  # Debian's npm conflicts with the packages of Node.js from elsewhere.
+  workspace="$SSH $PYTHON $GUARD $EVERYDAY $(PATH=/usr/local/bin:$PATH command -v npm > /dev/null || echo npm)"
   case $1 in
     browser) echo "$SSH $PYTHON $GUARD $SCREEN $chromium openbox" ;;
-    code-server | jupyterlab | notebook) echo "$SSH $PYTHON $GUARD" ;;
-    desktop) echo "$SSH $PYTHON $GUARD $SCREEN $chromium $XFCE" ;;
+    code-server | jupyterlab) echo "$workspace" ;;
+    desktop | workspace) echo "$workspace $SCREEN $chromium $XFCE" ;;
     headless-chromium) echo "$chromium" ;;
     postgresql) echo postgresql ;;
     shell) echo "$SSH" ;;
@@ -120,29 +122,79 @@ install_from_pypi() {
     --requirement "$locks/$2.txt"
 }
 
-# With this flag, `%pip install` puts further packages into the user's home.
-install_jupyterlab() { install_from_pypi /opt/jupyter jupyterlab --system-site-packages; }
-
-# Debian has neither code-server nor a client for conda-forge. Rattler is the conda project's client for Python.
-install_code_server() {
-  grep "^$platform " "$locks/code-server.txt" > lock
-  if ! cmp -s lock /opt/code-server/installed; then
-    install_from_pypi "$work/client" py-rattler
-    rm -f /opt/code-server/installed
-    RATTLER_CACHE_DIR=$work/cache XDG_CACHE_HOME=$work/cache "$work/client/bin/python" - << 'END'
-import asyncio, rattler
+# install_from_conda FOLDER LOCK
+# Debian has no client for conda-forge. Rattler is the conda project's client for Python.
+install_from_conda() {
+  grep "^$platform " "$locks/$2.txt" > lock
+  ! cmp -s lock "$1/installed" || return 0
+  install_from_pypi "$work/client" py-rattler
+  rm -f "$1/installed"
+  RATTLER_CACHE_DIR=$work/cache XDG_CACHE_HOME=$work/cache "$work/client/bin/python" - "$1" << 'END'
+import asyncio, sys, rattler
 channel = rattler.Channel("conda-forge").base_url
 packages = []
 for line in open("lock"):
     _, sha256, path = line.split()
     subdir, file = path.split("/")
-    name, version, build = file.removesuffix(".conda").rsplit("-", 2)
+    name, version, build = file.removesuffix(".conda").removesuffix(".tar.bz2").rsplit("-", 2)
     record = rattler.PackageRecord(name, version, rattler.BuildString(build), 0, subdir, sha256=bytes.fromhex(sha256))
     packages.append(rattler.RepoDataRecord(record, file, channel + path, channel))
-asyncio.run(rattler.install(packages, "/opt/code-server", show_progress=False))
+asyncio.run(rattler.install(packages, sys.argv[1], show_progress=False))
 END
-    cp lock /opt/code-server/installed
-  fi
+  cp lock "$1/installed"
+}
+
+# Agents and sessions look for the links in /usr/local/bin, so each comes last.
+install_selkies() {
+  install_from_pypi /opt/selkies selkies
+  ln -sf /opt/selkies/bin/selkies /usr/local/bin/
+}
+
+# With this flag, the server also loads the extensions that a user installs. Its kernels use the Python of the workspace.
+install_jupyterlab() {
+  install_from_pypi /opt/jupyter jupyterlab --system-site-packages
+  sed -i 's|^\( *\)"python3\?",$|\1"/opt/workspace/bin/python",|' /opt/jupyter/share/jupyter/kernels/python3/kernel.json
+  cat > /opt/jupyter/etc/jupyter/jupyter_server_config.py << 'END'
+from jupyter_server.services.kernels.connection.channels import ZMQChannelsWebsocketConnection
+
+
+class Connection(ZMQChannelsWebsocketConnection):
+    """The server ends a silent connection when the tab replaces it, and again at its timeout. That would mute the new one."""
+
+    has_ended = False
+
+    def disconnect(self):
+        if not self.has_ended:
+            self.has_ended = True
+            super().disconnect()
+
+
+c.ServerApp.kernel_websocket_connection_class = Connection
+END
+  mkdir -p /opt/jupyter/share/jupyter/lab/settings
+  echo '{"@jupyterlab/apputils-extension:notification": {"fetchNews": "false"}}' > /opt/jupyter/share/jupyter/lab/settings/overrides.json
+  ln -sf /opt/jupyter/bin/jupyter-lab /usr/local/bin/
+}
+
+# The programs that all tools of a workspace share. They install into the user's home.
+install_environment() {
+  if has_lock micromamba; then install_from_conda /opt/micromamba micromamba; fi
+  # shellcheck disable=SC2016 # A login shell expands the variables.
+  echo '[ -z "${WORKSPACE_PATH-}" ] || PATH=$WORKSPACE_PATH' > /etc/profile.d/regent-workspace.sh
+
+  [ -x /opt/workspace/bin/pip ] || python3 -m venv --system-site-packages /opt/workspace
+  printf '%s\n' '[install]' 'user = true' > /opt/workspace/pip.conf
+  # The user's packages come before those of Jupyter, so she can replace each.
+  site=$(/opt/workspace/bin/python -I -c 'import site; print(site.getsitepackages()[0])')
+  printf '%s\n' 'import site, sys; sys.flags.no_user_site or site.addsitedir(site.getusersitepackages())' \
+    "/opt/jupyter/${site#/opt/workspace/}" > "$site/workspace.pth"
+  for program in /opt/jupyter/bin/jupyter /opt/micromamba/bin/micromamba; do
+    [ ! -e $program ] || ln -sf $program /opt/workspace/bin/
+  done
+}
+
+install_code_server() {
+  install_from_conda /opt/code-server code-server
   # The package's own script needs its Node.js in PATH, and does not pass signals on.
   printf '%s\n' '#!/bin/sh' 'exec /opt/code-server/bin/node /opt/code-server/share/code-server/out/node/entry.js "$@"' > code-server
   install code-server /usr/local/bin/

@@ -18,16 +18,16 @@ const FILES: &[(&str, &str)] = embed!(
     "install.sh",
     "locks/code-server.txt",
     "locks/jupyterlab.txt",
-    "locks/notebook.txt",
+    "locks/micromamba.txt",
     "locks/py-rattler.txt",
     "locks/selkies.txt"
 );
 
 /// Flags of `regent template install`.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:\n  sudo regent template install desktop browser")]
+#[command(after_help = "Example:\n  sudo regent template install workspace browser")]
 pub(crate) struct InstallArgs {
-    /// Name of a shipped template.
+    /// Name of a shipped template. code-server, desktop and jupyterlab install `workspace` with only those tools.
     #[arg(required = true, value_name = "NAME")]
     names: Vec<String>,
 }

@@ -30,7 +30,6 @@ END
 
 lock_pypi selkies 2.1.0 3.10
 lock_pypi jupyterlab 4.7.0 3.11
-# It shares the environment of JupyterLab, which has all its dependencies.
-lock_pypi notebook 7.7.0 3.11 --no-deps
 lock_pypi py-rattler 0.30.0 3.10
 lock_conda code-server 4.114.0 linux-64
+lock_conda micromamba 2.9.0 linux-64 linux-aarch64

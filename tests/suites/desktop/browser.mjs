@@ -151,7 +151,7 @@ async function loseAgent(tab) {
 async function stop(tab) {
   await tab.screenshot({ path: output('browser.png') });
   await regent('session delete browser --wait');
-  await regent('session create code-server --name reader --home browser --disk 1Gi --wait --', 'exec sleep infinity');
+  await regent('session create workspace --name reader --home browser --disk 1Gi --wait --', 'exec sleep infinity');
   assert.match(
     await inside('reader', `grep -o '"exit_type":"[A-Za-z]*' ${PROFILE}/Preferences`),
     /Normal|SessionEnded/,

@@ -2,7 +2,7 @@
 import assert from 'node:assert/strict';
 import { browser } from './browser.mjs';
 import { inRepository, inside, output, regent, run, runtime, session, startCluster, until } from './cluster.mjs';
-import { GERMAN, newTab, open, program, shows, typeGerman } from './tab.mjs';
+import { GERMAN, newTab, open, opening, program, shows, typeGerman } from './tab.mjs';
 
 /** Horizontal positions of the buttons in the panel. */
 const PANEL = { menu: 18, terminal: 54, files: 90, browser: 126 };
@@ -34,10 +34,17 @@ async function desktop(tab) {
   await shows(tab, [250, 250, 250], { x: 200, y: 630 });
   await tab.screenshot({ path: output('desktop.png') });
 
-  // The user continues on another computer.
+  // The user continues on another computer, or has a guest.
   const second = await newTab();
-  await second.goto(await regent('session open desktop'));
+  await second.goto(await regent(opening('desktop')));
   await showsPanel(second);
+  // Regression: the second tab disconnected the first.
+  await tab.keyboard.press('Escape');
+  await until('the first tab to type', async () => {
+    await tab.mouse.click(900, 500);
+    await tab.keyboard.type('touch together\n');
+    return inside('desktop', 'ls together');
+  });
   await second.close();
 }
 
@@ -59,9 +66,10 @@ async function rebinding(tab) {
 async function guest(tab) {
   await regent('user create bob --password-file admin.token');
   const token = await regent('token create --user bob');
-  await regent('session create desktop --name desktop --disk 1Gi --wait');
+  await regent('session create workspace --name desktop --disk 1Gi --wait');
   await regent('session share desktop --user bob');
-  await tab.goto(await run('env', `REGENT_TOKEN=${token}`, 'regent', 'session', 'open', 'desktop'));
+  await tab.goto(await run('env', `REGENT_TOKEN=${token}`, 'regent', ...opening('desktop').split(' ')));
+  await tab.locator('#program').waitFor();
   await tab.evaluate(() => navigator.clipboard.writeText('password'));
   await tab.reload();
   await showsPanel(tab);
@@ -106,8 +114,8 @@ async function jupyterlab(tab) {
 }
 
 async function editor(tab) {
-  await open(tab, 'code-server');
-  await inside('code-server', 'mkdir -p project; echo greetings > project/notes.txt');
+  await open(tab, 'editor');
+  await inside('editor', 'echo greetings > notes.txt');
   await program(tab).getByRole('treeitem', { name: 'notes.txt' }).click();
   await program(tab).locator('.view-line', { hasText: 'greetings' }).waitFor();
 }

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
 # Builds deploy/templates/Containerfile into DIR/images.tar, unless that is up to date. Requires root.
-# One image serves all four templates, which saves minutes. Its base comes from Debian's packages, so no registry is needed.
+# One image serves both templates, which saves minutes. Its base comes from Debian's packages, so no registry is needed.
 #
 #   tests/suites/desktop/image.sh DIR
 set -euo pipefail
 dir=$(realpath "$1")
 cd "$(dirname "$0")/../../../deploy/templates"
 PATH=/usr/sbin:/usr/bin
-names=(browser code-server desktop jupyterlab)
+names=(browser workspace)
 sources=$(sha256sum Containerfile ./*.sh locks/*.txt)
 [ "$sources" != "$(cat "$dir/images.sources" 2> /dev/null)" ] || exit 0
 

@@ -41,7 +41,7 @@ case $1 in
     export CONTAINERD_ADDRESS=$work/kubernetes/containerd.sock CONTAINERD_NAMESPACE=k8s.io
     ctr images import "$images"
     # Pods need an image with the name of a registry.
-    ctr images tag localhost/regent/desktop:latest registry.example.org/all:1
+    ctr images tag localhost/regent/workspace:latest registry.example.org/all:1
     sed -i 's|localhost/regent/.*|registry.example.org/all:1|' "$work"/templates/*.yaml
     ;;
 esac

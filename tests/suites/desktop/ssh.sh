@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks that ssh, a terminal, scp, rsync, git and `ssh -L` reach the files of a running JupyterLab session.
+# Checks that ssh, a terminal, scp, rsync, git and `ssh -L` reach the files of a workspace in which JupyterLab runs.
 #
 #   tests/suites/desktop/ssh.sh SESSION      with `regent` in PATH, and REGENT_URL and REGENT_TOKEN set
 set -euo pipefail
@@ -30,7 +30,7 @@ git clone -q "$host:over-ssh/project" clone
 [ "$(git -C clone log --format=%s)" = pushed ]
 
 # JupyterLab serves the file that scp has written.
-port=$(ssh -F config -n "$host" 'echo "${PORT:-8888}"')
+port=$(ssh -F config -n "$host" 'echo "${REGENT_PORT_7101:-7101}"')
 ssh -F config -fNM -S "$work/control" -o ExitOnForwardFailure=yes -L "$work/jupyter:127.0.0.1:$port" "$host"
 curl -fsS --max-time 60 --unix-socket jupyter --referer http://localhost/ http://localhost/files/over-ssh/data | cmp - data
 ssh -F config -n "$host" rm -rf over-ssh

@@ -23,15 +23,23 @@ export async function newTab() {
   return tab;
 }
 
-/** Starts a session with the name of its template, and opens it. */
+/** Ports of the tools of a workspace. */
+const TOOLS = { jupyterlab: 7101, editor: 7102, desktop: 7103 };
+/** Returns shell code for the port of a tool or of the template `browser`, also without isolation. */
+const portOf = (name) => (TOOLS[name] ? `\${REGENT_PORT_${TOOLS[name]}:-${TOOLS[name]}}` : '${PORT:-8080}');
+/** Returns the command that prints a link to a session. */
+export const opening = (name) => `session open ${name}${TOOLS[name] ? ` --port ${name}` : ''}`;
+
+/** Starts a session with the name of a tool or of its template, and opens it. */
 export async function open(tab, name, ...flags) {
   // The volumes of the Kubernetes cluster are no larger.
-  await regent(`session create ${name} --name ${name} --disk 1Gi --wait`, ...flags);
+  await regent(`session create ${TOOLS[name] ? 'workspace' : name} --name ${name} --disk 1Gi --wait`, ...flags);
+  await tab.goto(await regent(opening(name)));
+  await tab.locator('#program').waitFor();
   // On a busy machine, a key can be down for long enough to repeat.
   if (name === 'browser' || name === 'desktop')
     await until('the screen', () => inside(name, 'DISPLAY=:0 xset r off q'));
   await refusesPages(name);
-  await tab.goto(await regent(`session open ${name}`));
 }
 
 /** Sends the requests of a web page that has reached the port of a session, and then those of `port-forward`. */
@@ -53,7 +61,7 @@ for headers in json.loads(sys.argv[2]):
     { 'sec-fetch-site': 'same-site' },
   ];
   const served = [{}, { host: 'localhost:9000', origin: 'http://localhost:9000', 'sec-fetch-site': 'same-origin' }];
-  const port = `\${PORT:-${name === 'jupyterlab' ? 8888 : 8080}}`;
+  const port = portOf(name);
   const results = await inside(name, `python3 -c '${script}' ${port} '${JSON.stringify([...refused, ...served])}'`);
   assert.deepEqual(results.split('\n'), [...refused.map(() => 'False'), ...served.map(() => 'True')]);
 }

@@ -30,7 +30,7 @@ def first_session(network):
 
 def join_and_leave(network):
     m1, m2, m3 = create_cluster(network)
-    assert "jupyterlab" in m3.run("regent template list -o name").split()
+    assert "workspace" in m3.run("regent template list -o name").split()
     start_session(m2, "thesis", m1)
     take_snapshot(m2, "thesis", "draft")
     eventually(m1.run, "ls /var/lib/regent-backups/*.backup")

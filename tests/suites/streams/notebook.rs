@@ -1,14 +1,12 @@
-//! The template `notebook`: the page of Jupyter runs code in a kernel, over a WebSocket.
+//! Steps in which the page of Jupyter runs code in a kernel, over a WebSocket.
 
 use std::cell::RefCell;
 
-use regent_harness::{Dev, eventually, eventually_or, require_programs};
+use regent_harness::{eventually, eventually_or};
 use serde_json::{Value, json};
 
-use super::browser::{Browser, ENTER, PROGRAMS as BROWSER, SHIFT};
-use super::{client_without_agent, link, start_session};
+use super::browser::{Browser, ENTER, SHIFT};
 
-const MANIFEST: &str = include_str!("../../../deploy/templates/notebook.yaml");
 const CELL: &str = ".jp-Notebook .cm-content";
 /// Creates a notebook with a Python kernel and an empty cell.
 pub(crate) const CREATE: &str = "const headers = {'x-xsrftoken': document.cookie.match(/_xsrf=([^;]*)/)[1]};
@@ -22,26 +20,6 @@ const KERNEL: &str = "const name = document.querySelector('.jp-Toolbar-kernelNam
     return name + ': ' + document.querySelector('.jp-Notebook-ExecutionIndicator')?.dataset.status";
 const OUTPUTS: &str =
     "return [...document.querySelectorAll('.jp-OutputArea-output')].map(output => output.innerText)";
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs a browser: tests/suites/run.sh streams"]
-async fn notebook_runs_code_in_its_kernel() {
-    require_programs(&BROWSER);
-    require_programs(&["jupyter"]);
-    let dev = Dev::start();
-    let client = client_without_agent(&dev).await;
-    let session = start_session(&client, "notebook", MANIFEST).await;
-
-    let browser = Browser::start(&[]).await;
-    browser.open(&link(&client, &session).await).await;
-    // Until the notebook listens, the browser shows a page that loads itself again.
-    eventually("the page of the notebook", || async {
-        (browser.run("return document.title").await.ok()? == "Home").then_some(())
-    })
-    .await;
-    assert_eq!(browser.run(CREATE).await.unwrap(), 201);
-    run_cell(&browser, "/notebooks/test.ipynb").await;
-}
 
 /// Opens the notebook at a path, and calculates a sum in its first cell.
 pub(crate) async fn run_cell(browser: &Browser, path: &str) {

@@ -62,9 +62,9 @@ fn output(command: &mut Command) -> Option<String> {
 #[ignore = "needs a browser: tests/suites/run.sh streams"]
 async fn jupyterlab_runs_code_in_its_kernel() {
     require_programs(&BROWSER);
-    require_programs(&["jupyter"]);
+    require_programs(&["jupyter-lab"]);
     let dev = cluster();
-    let session = start(&dev, "jupyterlab").await;
+    let session = start(&dev, "workspace").await;
     let browser = Browser::start(&[]).await;
     let url = link(&dev.client(), &session).await;
     browser.open_program(&url, ".jp-Launcher").await;
@@ -73,20 +73,20 @@ async fn jupyterlab_runs_code_in_its_kernel() {
 }
 
 /// Lets code-server run a task when it opens, and show Markdown as a preview. Typing would race with views that take the focus.
-const PROJECT: &str = r#"user=.local/share/code-server/User; mkdir -p $user project/.vscode
+const PROJECT: &str = r#"user=.local/share/code-server/User; mkdir -p $user .vscode
     echo '{"task.allowAutomaticTasks": "on", "workbench.startupEditor": "none",
         "workbench.editorAssociations": {"*.md": "vscode.markdown.preview.editor"}}' > $user/settings.json
     echo '{"version": "2.0.0", "tasks": [{"label": "a", "type": "shell",
         "command": "code-server --install-extension $PWD/mine.vsix > log 2>&1; expr 6 + 36 > answer",
-        "runOptions": {"runOn": "folderOpen"}}]}' > project/.vscode/tasks.json
-    echo '**Hello**' > project/README.md"#;
+        "runOptions": {"runOn": "folderOpen"}}]}' > .vscode/tasks.json
+    echo '**Hello**' > README.md"#;
 
 /// Packs an extension, which the task installs. It writes a file when it is activated.
 const EXTENSION: &str = r#"mkdir extension
     echo '{"name": "mine", "publisher": "me", "version": "1.0.0", "engines": {"vscode": "^1.0.0"}, "main": "main.js",
         "activationEvents": ["*"]}' > extension/package.json
     echo 'require("fs").writeFileSync(process.env.HOME + "/active", __dirname)' > extension/main.js
-    /usr/bin/python3 -m zipfile -c project/mine.vsix extension"#;
+    /usr/bin/python3 -m zipfile -c mine.vsix extension"#;
 
 /// Previews need a service worker. Its scope is below `/`, so sessions allow it.
 #[tokio::test(flavor = "multi_thread")]
@@ -96,14 +96,10 @@ async fn code_server_runs_a_task_and_shows_a_preview() {
     require_programs(&["code-server"]);
     require_sandbox();
     let mut dev = cluster();
-    let prefix =
-        output(Command::new("sh").args(["-c", r#"p=$(command -v code-server); echo "${p%/bin/*}""#]))
-            .unwrap();
     dev.cli_output(&["agent", "cordon", dev.agent_id().as_str()]);
-    dev.add_agent("box", &["--isolation", "sandbox", "--process-share", &prefix])
-        .await;
+    dev.add_agent("box", &["--isolation", "sandbox"]).await;
     dev.agent_online(&"box".parse().unwrap()).await;
-    let session = start(&dev, "code-server").await;
+    let session = start(&dev, "workspace").await;
     let exec = |script| {
         dev.cli(&["session", "exec", session.as_str(), "--", "sh", "-c", script])
             .1
@@ -111,18 +107,18 @@ async fn code_server_runs_a_task_and_shows_a_preview() {
     exec(PROJECT);
     exec(EXTENSION);
     let browser = Browser::start(&[]).await;
-    let url = link(&dev.client(), &session).await;
-    browser.open_program(&url, ".monaco-workbench").await;
+    let url = dev.cli_output(&["session", "open", session.as_str(), "--port", "editor"]);
+    browser.open_program(url.trim(), ".monaco-workbench").await;
     let preview = "return document.querySelector('iframe.webview.ready') !== null
         || document.querySelector('.explorer-item[aria-label*=README]').click()";
     holds(&browser, preview).await;
     let worker = "return navigator.serviceWorker.getRegistrations().then(all => all.some(one => one.active))";
     holds(&browser, worker).await;
     eventually("the file from the terminal", || async {
-        (exec("cat project/answer") == "42\n").then_some(())
+        (exec("cat answer") == "42\n").then_some(())
     })
     .await;
-    let log = exec("cat project/log");
+    let log = exec("cat log");
     assert!(log.contains("successfully installed"), "{log}");
     let frames = ["#program", "iframe.webview.ready", "#active-frame"];
     eventually("the preview", async || {

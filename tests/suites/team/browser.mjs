@@ -49,16 +49,15 @@ const steps = {
     await page.goto(CONSOLE);
     await click('button', 'Sign in with company');
     await signIn('anna');
-    await click('link', /^JupyterLab/);
-    await click('button', 'Start session');
+    await click('link', /^Workspace/);
     await page.locator('.heading .state', { hasText: 'Running' }).waitFor();
-    [page] = await Promise.all([context.waitForEvent('page'), click('button', /^Open/)]);
+    [page] = await Promise.all([context.waitForEvent('page'), click('button', 'JupyterLab')]);
     await jupyter().locator('.jp-LauncherCard[data-category=Notebook]').click();
     await run(
       [
         // Ignores the machine's source of packages, which the sandbox cannot reach.
         '%env PIP_CONFIG_FILE=/dev/null',
-        '%pip install --no-index /opt/cowsay-6.1-py3-none-any.whl',
+        '%pip install --user --no-index /opt/cowsay-6.1-py3-none-any.whl',
         'open("result.txt", "w").write(f"answer {6 * 7}"); print("cell", "done")',
       ].join('\n'),
     );

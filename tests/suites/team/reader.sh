@@ -104,7 +104,7 @@ restore() {
   rotation=$(awk '/since revision/ { print $NF }' "$files/recovery.key")
   # The name of a backup ends with its revision.
   eventually 1 backup inside "$first" "ls /var/lib/regent-backups | awk -F - '/backup$/ && \$NF + 0 >= $rotation'"
-  admin 'template delete jupyterlab'
+  admin 'template delete workspace'
 
   next_block # leaves
   for n in "${members[@]}"; do on "$n" "$commands"; done
@@ -113,7 +113,7 @@ restore() {
   FILE=$(awk 'NR == 2 { print $NF }' <<< "$output") follow "$first"
   join_others
   wait_until_healthy
-  admin 'template get jupyterlab' > /dev/null
+  admin 'template get workspace' > /dev/null
   browser read
 }
 

@@ -42,20 +42,14 @@ macro_rules! embed {
 /// Names and contents of the files in `deploy/templates`.
 const TEMPLATES: &[(&str, &str)] = embed![
     "browser.yaml",
-    "code-server.yaml",
-    "desktop.yaml",
     "headless-chromium.yaml",
     "icons/code.svg",
     "icons/database.svg",
-    "icons/flask.svg",
     "icons/globe.svg",
-    "icons/notebook.svg",
-    "icons/screen.svg",
     "icons/terminal.svg",
-    "jupyterlab.yaml",
-    "notebook.yaml",
     "postgresql.yaml",
     "shell.yaml",
+    "workspace.yaml",
 ];
 
 /// The machine on which `regent init` has run.
