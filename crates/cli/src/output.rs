@@ -95,6 +95,12 @@ pub fn note(text: &str) {
 /// Prints an error with its causes on stderr.
 pub fn error(error: &anyhow::Error) {
     message(&format!("{error:#}"));
+    let problem = error
+        .downcast_ref::<regent_client::Error>()
+        .and_then(regent_client::Error::problem);
+    if let Some(next) = problem.and_then(regent_types::Problem::next_action) {
+        message(&next.with_command());
+    }
 }
 
 fn message(text: &str) {

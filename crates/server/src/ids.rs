@@ -32,6 +32,14 @@ pub(crate) fn session_name(user: &UserName, template: &TemplateName) -> SessionN
         .expect("slug, template and hexadecimal digits make a label of at most 56 characters")
 }
 
+/// Returns a name like one that another user has taken: `anna-lab` for `lab`.
+pub(crate) fn own_variant(user: &UserName, taken: &SessionName) -> String {
+    let login = user.as_str().split('@').next().unwrap_or_default();
+    let mut name = slug(&format!("{login}-{taken}"));
+    name.truncate(SESSION_NAME_CHARS);
+    name.trim_end_matches('-').to_owned()
+}
+
 /// Converts a text to lower-case letters, digits and single `-`, starting and ending with a letter or digit.
 fn slug(text: &str) -> String {
     let mut slug = String::with_capacity(text.len());

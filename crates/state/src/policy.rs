@@ -169,8 +169,7 @@ pub(crate) fn exclusion(state: &State, session: &Session, agent: Option<&AgentId
         .and_then(|template| lost_right(owner, session, template))
     {
         return Some(format!(
-            "user {name} may no longer {right}; `regent session restart {} --update` continues without that",
-            session.name
+            "user {name} may no longer {right}; an update of the session continues without that"
         ));
     }
     exclusion_from_agent(state, owner, agent?)
@@ -362,7 +361,13 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
             while_admitted(session)
         }
         P::UseSession(session) => {
-            operator(owns(session), "use sessions of other users")?;
+            // Names are unique across users, so the caller has probably meant a session of her own.
+            only(owns(session) || role >= Role::Operator, &|| {
+                format!(
+                    "session {} belongs to another user; the list of sessions has the names of yours",
+                    session.name
+                )
+            })?;
             while_admitted(session)
         }
         P::ExecInSession(session) => {

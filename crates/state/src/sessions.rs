@@ -17,6 +17,7 @@ pub(crate) mod homes;
 pub(crate) mod hosts;
 pub(crate) mod lifecycle;
 pub(crate) mod loss_policy;
+mod next_action;
 pub(crate) mod options;
 pub(crate) mod overdue;
 pub(crate) mod placement;

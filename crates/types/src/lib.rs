@@ -24,6 +24,7 @@ pub mod lenient;
 pub mod level;
 mod log_time;
 pub mod machine;
+pub mod next_action;
 pub mod observe;
 mod port;
 pub mod problem;

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::lenient::{self, Fallback};
+use crate::next_action::NextAction;
 
 /// Stable error code. Programs should decide by this code; `title` and `detail` are for people and may change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -91,6 +92,8 @@ pub enum Code {
     NoAgentsAvailable,
     /// 503: the agent of the session is not connected, or does not answer. Retry after `Retry-After`.
     AgentUnreachable,
+    /// 503: the session is hibernated, and a request that its page sends by itself does not wake it.
+    SessionAsleep,
     /// 503: this node is starting, stopping or out of sync; ask another node. Nothing was changed.
     NotServing,
     /// 503: the cluster was restored recently and grants no leases yet, because holders may still act under leases of
@@ -149,6 +152,7 @@ impl Code {
             | Self::NoQuorum
             | Self::NoAgentsAvailable
             | Self::AgentUnreachable
+            | Self::SessionAsleep
             | Self::NotServing
             | Self::LeasesFrozen => 503,
             Self::OutcomeUnknown => 504,
@@ -199,6 +203,7 @@ impl Code {
             Self::NoQuorum => "No quorum",
             Self::NoAgentsAvailable => "No agents available",
             Self::AgentUnreachable => "Agent unreachable",
+            Self::SessionAsleep => "Session asleep",
             Self::NotServing => "Not serving",
             Self::LeasesFrozen => "Leases frozen",
             Self::OutcomeUnknown => "Outcome unknown",
@@ -254,6 +259,11 @@ pub struct Problem {
 }
 
 impl Problem {
+    /// Returns the next action for the session that the request has not reached.
+    pub fn next_action(&self) -> Option<NextAction> {
+        NextAction::deserialize(self.extra.get(NextAction::KEY)?).ok()
+    }
+
     /// Creates a problem document with the title and status of the code.
     pub fn new(code: Code, detail: impl Into<String>) -> Self {
         Self {

@@ -523,6 +523,9 @@ pub struct Session {
     /// Program of the session. Only in the response to `GET /sessions/{name}`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program: Option<SessionProgram>,
+    /// What the caller should do if it does not run. Only in the response to `GET /sessions/{name}`, and not for guests.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<crate::next_action::NextAction>,
 }
 
 /// Users and groups with which a session is shared.

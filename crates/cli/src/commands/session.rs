@@ -21,6 +21,7 @@ use super::session_actions::{self, Action, ActionArgs};
 use super::session_status::{self, COLUMNS, TopArgs, guests, row};
 use crate::memory_size;
 use crate::output::{self, Format, or_dash};
+use crate::usage_error::UsageError;
 
 const CREATE_HELP: &str = "\
 Examples:
@@ -98,9 +99,9 @@ pub(crate) enum Command {
     Open {
         /// Name of the session.
         name: SessionName,
-        /// Port inside the session [default: the main port of its template].
+        /// Number or name of a port, such as 8080 or editor [default: the main port of its template].
         #[arg(long)]
-        port: Option<NonZeroU16>,
+        port: Option<String>,
     },
     /// Let a user or a group open the pages of a session.
     ///
@@ -314,6 +315,21 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 tag,
             };
             let mut sessions = client.all_sessions(&filter).await?;
+            // A session that was lost with its machine must not vanish from the eyes of its owner.
+            if format == Format::Table && live.is_some() {
+                let lost = SessionFilter {
+                    state: Some(SessionState::Lost),
+                    live: None,
+                    ..filter.clone()
+                };
+                sessions.extend(
+                    client
+                        .all_sessions(&lost)
+                        .await?
+                        .into_iter()
+                        .filter(|session| !session.deleted),
+                );
+            }
             // Scripts pass the other formats to commands that a guest cannot run.
             if format == Format::Table && !shared && filter.tag.is_none() {
                 sessions.extend(
@@ -328,6 +344,13 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 sessions.dedup_by_key(|session| session.id);
             }
             output::records(format, &sessions, &COLUMNS, row)?;
+            let is_stuck = |session: &&Session| session.agent_offline || session.state == SessionState::Lost;
+            if let Some(stuck) = sessions.iter().find(is_stuck).filter(|_| format == Format::Table) {
+                output::note(&format!(
+                    "`regent session get {}` says what to do next",
+                    stuck.name
+                ));
+            }
             if sessions.is_empty() && live.is_some() && format == Format::Table {
                 output::note("--all also shows sessions that have ended");
             }
@@ -337,6 +360,9 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             let session = client.session(&name).await?;
             output::record(format, &session, &COLUMNS, row)?;
             note_kept_files(&session);
+            if let Some(next) = session.next.as_ref().filter(|_| format == Format::Table) {
+                output::note(&next.with_command());
+            }
             if let Some(guests) = guests(&session) {
                 output::note(&format!("it is shared with {guests}"));
             }
@@ -380,6 +406,10 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             )
         }
         Command::Open { name, port } => {
+            let port = match port {
+                Some(port) => Some(port_number(client, &name, &port).await?),
+                None => None,
+            };
             let link = client.open_session(&name, &OpenSession { port }).await?;
             match format {
                 // Without a header, so that scripts can pass the link to a browser.
@@ -545,4 +575,23 @@ async fn watch(client: &Client, name: Option<SessionName>, format: Format) -> an
         }))
     });
     output::follow(events, |event| super::events::print(format, &event)).await
+}
+
+/// Returns the number of a port that the user has given by its number or its name.
+async fn port_number(client: &Client, session: &SessionName, port: &str) -> anyhow::Result<NonZeroU16> {
+    if let Ok(number) = port.parse() {
+        return Ok(number);
+    }
+    let ports = client.session(session).await?.ports;
+    let found = ports.iter().find(|listed| listed.name == port);
+    let names: Vec<_> = ports.iter().map(|listed| listed.name.as_str()).collect();
+    let unknown = || {
+        UsageError(format!(
+            "--port must be from 1 to 65535, or one of the names: {}",
+            names.join(", ")
+        ))
+    };
+    Ok(found
+        .and_then(|listed| NonZeroU16::new(listed.container_port))
+        .ok_or_else(unknown)?)
 }

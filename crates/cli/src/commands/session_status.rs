@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use regent_client::{Client, SessionFilter};
 use regent_types::agent::Isolation;
+use regent_types::next_action::NextAction;
 use regent_types::observe::{SessionUsage, TimelineEntry};
 use regent_types::session::{Resources, Session, SessionExit, SessionState, Sleep};
 use regent_types::stream::PortTarget;
@@ -168,10 +169,11 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
         Some(isolation) => format!("{id} (isolation: {})", isolation.as_str()),
         None => id.to_string(),
     });
-    let ports = s
-        .ports
-        .iter()
-        .map(|port| format!("{} ({})", port.container_port, port.app_protocol.as_str()));
+    let offered = s.ports.iter().filter(|port| port.missing_program.is_none());
+    let ports = offered.map(|port| match port.display_name.as_str() {
+        "" => format!("{} ({})", port.container_port, port.app_protocol.as_str()),
+        label => format!("{} ({label})", port.container_port),
+    });
     let cpu = used.map(|used| millis(Cpu(used.cpu_millis)));
     let memory = used.map(|used| size(Memory(used.memory_bytes)));
     let disk = used.and_then(|used| used.disk_bytes).map(Memory).map(size);
@@ -190,6 +192,7 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
         ("State", Some(state(s).to_owned())),
         ("Program", s.sleep.map(sleep)),
         ("Reason", Some(s.reason.clone())),
+        ("Next", s.next.as_ref().map(NextAction::with_command)),
         ("Agent", agent),
         ("Address", s.status.url.clone()),
         ("Ports", Some(ports.collect::<Vec<_>>().join(", "))),

@@ -13,6 +13,7 @@ use axum::response::{IntoResponse, Response};
 use regent_raft::{ProposeError, ReadError};
 use regent_state::{RecordKind, Rejection, State, Stored};
 use regent_types::cluster::INDEX_HEADER;
+use regent_types::next_action::NextAction;
 use regent_types::problem::cut;
 use regent_types::{AgentId, Code, NodeId, Problem, Revision, Time};
 use serde_json::json;
@@ -90,6 +91,19 @@ impl ApiError {
     /// Sets `Retry-After`, in seconds.
     pub(crate) fn retry_after(mut self, seconds: u64) -> Self {
         self.retry_after = Some(seconds);
+        self
+    }
+
+    /// Appends advice to the detail.
+    pub(crate) fn with_advice(mut self, advice: &str) -> Self {
+        self.problem.detail = format!("{}; {advice}", self.problem.detail);
+        self
+    }
+
+    /// Adds the next action for a session, which each client shows in its own way.
+    pub(crate) fn with_next(mut self, next: Option<NextAction>) -> Self {
+        let member = next.map(|next| (NextAction::KEY.to_owned(), serde_json::json!(next)));
+        self.problem.extra.extend(member);
         self
     }
 

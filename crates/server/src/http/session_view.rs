@@ -11,7 +11,7 @@ use super::stored_json;
 use super::users::names;
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
-use crate::streams::listed_ports;
+use crate::relay::listed_ports;
 
 /// Converts a session, without its address for browsers. `last_activity` is in Unix milliseconds.
 pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api::Session {
@@ -86,6 +86,7 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
         last_output: None,
         shared_with: api::SharedWith { users, groups },
         program: None,
+        next: None,
     }
 }
 
@@ -162,6 +163,7 @@ pub(super) fn for_guest(full: api::Session) -> api::Session {
         last_output: None,
         shared_with: api::SharedWith::default(),
         program: None,
+        next: None,
     }
 }
 
@@ -233,23 +235,6 @@ pub(super) fn view_in(
         shown.reason.clear();
     }
     let files = files.filter(|note| !shown.reason.contains(note));
-    let waits_for_offline_agent = match (&saves, record.state.sleep()) {
-        // With its last save, a stopped session needs nothing of its machine.
-        (Some(saves), Some(record::Sleep::Stopped)) => {
-            !saves.is_final()
-                && state
-                    .agent(&saves.writer)
-                    .is_some_and(|writer| !writer.is_online())
-        }
-        _ => shown.agent_offline,
-    };
-    let can_continue = waits_for_offline_agent && !shown.exclusive && shown.saved_at.is_some();
-    let advice = can_continue.then(|| {
-        format!(
-            "`regent session restart {} --from-save` stops waiting, and uses its last save",
-            record.name
-        )
-    });
     let drain = shown.drain_deadline.map(|at| {
         let fate = if record.options.is_movable() {
             "moves by"
@@ -260,7 +245,7 @@ pub(super) fn view_in(
         };
         format!("its agent is being drained: the session {fate} {at}")
     });
-    for note in offline.into_iter().chain(drain).chain(files).chain(advice) {
+    for note in offline.into_iter().chain(drain).chain(files) {
         shown.reason = match &*shown.reason {
             "" => note,
             reason => format!("{reason}; {note}"),
@@ -326,6 +311,8 @@ pub(super) fn with_url(app: &AppState, record: &record::Session, mut shown: api:
     let has_pages =
         ManifestPort::find(&ports, None).is_some_and(|main| main.app_protocol != AppProtocol::Tcp);
     let ports = ports.into_iter().map(|port| api::SessionPort {
+        missing_program: listed_ports::missing_program(record, &port),
+        display_name: port.display_name,
         name: port.name,
         container_port: port.container_port,
         protocol: port.protocol,

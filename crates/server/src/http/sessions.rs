@@ -11,7 +11,7 @@ use regent_state::operation::{CreateSession, PatchSession, SessionOperation};
 use regent_state::record::{self, Choices};
 use regent_state::{Operation, Outcome, Permission, RecordKind, Rejection, SessionFilter};
 use regent_types::session::{self as api, SessionState, WhenFull};
-use regent_types::{AgentId, Code, Revision, SessionId, SessionName, Time, UserName};
+use regent_types::{AgentId, Code, Revision, SessionId, SessionName, TemplateName, Time, UserName};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -27,10 +27,10 @@ use crate::api::query::{Consistency, Name, NoQuery, Query, Read};
 use crate::api::{response, validate};
 use crate::app::AppState;
 use crate::ids;
+use crate::relay::listed_ports;
 use crate::request::{Committed, ReadRequest, ReadView, WriteRequest};
 use crate::streams::browser::entry_link;
-use crate::streams::listed_ports;
-use crate::streams::wake::{ended, session_of};
+use crate::streams::wake::{ended, next_action, session_of};
 
 /// Attempts to create a session with a generated name and an unchanged template. One almost always suffices.
 const ATTEMPTS: u32 = 4;
@@ -179,6 +179,7 @@ pub(super) async fn get(
         body = for_guest(body);
     } else {
         body.program = Some(program(record));
+        body.next = next_action(request.app(), snapshot.state(), &snapshot.caller, record);
     }
     Ok(response::record(
         StatusCode::OK,
@@ -263,15 +264,19 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
                     .state
                     .session(&operation.name)
                     .is_some_and(|other| other.user == operation.user);
-                let advice = if is_own {
-                    ", or delete it first"
+                let detail = if is_own {
+                    format!("session {name} exists already; choose another name, or delete it first")
                 } else {
-                    ", because names are unique across users"
+                    let own = ids::own_variant(&operation.user, &operation.name);
+                    format!(
+                        "session {name} belongs to another user, and names are unique across users; choose another, such as {own}"
+                    )
                 };
-                let detail = format!("session {name} exists already; choose another name{advice}");
                 return Err(ApiError::new(Code::SessionExists, detail).at(revision));
             }
-            Err((rejection, revision)) => return Err(ApiError::from(rejection).at(revision)),
+            Err((rejection, revision)) => {
+                return Err(with_installation(&request, &operation.template, rejection).at(revision));
+            }
             Ok(done) => return created_reply(&request, &done, wait).await,
         }
     }
@@ -279,6 +284,22 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
         Code::WrongState,
         "the template was changed several times, or no free name was found; try again",
     ))
+}
+
+/// Converts the rejection of a new session. Tells an operator how to install the programs of its template if an agent lacks them.
+fn with_installation(request: &WriteRequest, template: &TemplateName, rejection: Rejection) -> ApiError {
+    let state = &request.app.node().view().state;
+    let is_unplaced = matches!(rejection, Rejection::NoAgents(_));
+    let error = ApiError::from(rejection);
+    match state
+        .template(template)
+        .and_then(|template| super::templates::installation(state, template))
+    {
+        Some(advice) if is_unplaced && request.caller.may(state, Permission::ChangeTemplate) => {
+            error.with_advice(&advice)
+        }
+        Some(_) | None => error,
+    }
 }
 
 /// Returns the new session, after the wait that the request asks for.
@@ -483,6 +504,7 @@ pub(super) async fn open(
         return Err(ended(&request.app, &request.caller, &session));
     }
     let port = body.port.map(std::num::NonZeroU16::get);
+    let port = port.or_else(|| listed_ports::first_offered(&session));
     listed_ports::for_browser(&session, port)?;
     let Some((url, expires_at)) = entry_link(&request.app, &request.caller, &session, port) else {
         return Err(ApiError::new(

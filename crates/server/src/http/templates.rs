@@ -587,9 +587,28 @@ fn view_for_caller(snapshot: &ReadView, record: &record::Template) -> Option<api
         shown.unavailable = snapshot.state().unavailability(record, user);
         if shown.unavailable.is_some() && !snapshot.may(Permission::ListAgents) {
             shown.unavailable = Some("no machine can run it for you; ask an operator".to_owned());
+        } else if let Some((reason, advice)) = shown
+            .unavailable
+            .as_mut()
+            .zip(installation(snapshot.state(), record))
+        {
+            *reason = format!("{reason}; {advice}");
         }
     }
     Some(shown)
+}
+
+/// Returns advice for operators if an agent lacks a program that a template requires.
+pub(super) fn installation(state: &regent_state::State, template: &record::Template) -> Option<String> {
+    let required = &template.settings.placement.software;
+    let missing = state.agents().values().filter_map(|agent| agent.missing.as_ref());
+    missing
+        .flat_map(|missing| missing.intersection(required))
+        .find(|name| !name.starts_with(api::LOCAL_IMAGE_PREFIX))?;
+    let name = &template.name;
+    Some(format!(
+        "if the template is a shipped one, run `sudo regent template install {name}` there"
+    ))
 }
 
 /// Converts a template. Returns `None` if the stored manifest cannot be parsed, which validation prevents.

@@ -23,7 +23,7 @@ use regent_types::{AgentId, Code, Principal, Problem, Revision, SessionId, Sessi
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::reasons::{agent_offline, describe, describe_for_guest};
+use super::reasons::{agent_offline, describe, describe_for_guest, is_asleep};
 use super::recent_accesses::RecentAccesses;
 use crate::api::error::{ApiError, Result, not_serving};
 use crate::auth::caller::AuthenticatedCaller;
@@ -276,7 +276,13 @@ impl Client {
                 SessionAccess::Link | SessionAccess::Pages => describe_for_guest(session),
                 SessionAccess::Ports | SessionAccess::Log | SessionAccess::Program(_) => describe(session),
             };
-            return Some(Problem::new(Code::WrongState, detail));
+            let is_temporary = self.access == SessionAccess::Pages && is_asleep(session);
+            let code = if is_temporary {
+                Code::SessionAsleep
+            } else {
+                Code::WrongState
+            };
+            return Some(Problem::new(code, detail));
         }
         (session.agent != self.agent).then(|| {
             let detail = format!("session {} has left its agent; connect again", session.name);
@@ -312,6 +318,16 @@ impl StreamClient {
     pub(crate) fn stop_waiting(&self) {
         self.usage.is_active.store(true, Ordering::Relaxed);
         self.usage.is_waiting.store(false, Ordering::Relaxed);
+    }
+
+    /// Stops counting the silent connection as use, until [`Self::resume_waiting`].
+    pub(crate) fn suspend_waiting(&self) {
+        self.usage.is_waiting.store(false, Ordering::Relaxed);
+    }
+
+    /// Counts the connection as use again, also without traffic.
+    pub(crate) fn resume_waiting(&self) {
+        self.usage.is_waiting.store(true, Ordering::Relaxed);
     }
 
     /// Records that the client transferred bytes.

@@ -37,13 +37,13 @@ use self::navigation::{is_automatic, is_inner_frame, is_navigation};
 use self::origin::Sender;
 use self::viewer::ViewedRequest;
 use super::access::{admit_as, check_port, record};
-use super::listed_ports;
 use super::wake::{IfHibernated, is_guest, session_of, wait_until_running, wake};
 use crate::api::error::{ApiError, Result, Unrendered};
 use crate::app::AppState;
 use crate::auth::caller::{AuthenticatedCaller, bearer_token};
 use crate::ids;
 use crate::relay::broker::SessionTarget;
+use crate::relay::listed_ports;
 use crate::relay::reasons::{is_asleep, is_open};
 pub(crate) use crate::session_domain::SessionDomain;
 
@@ -110,7 +110,7 @@ impl SessionPages {
             Err(error) if may_log_in && error.code() == Code::Unauthenticated => {
                 self.to_console(&session, port, &uri)
             }
-            Err(error) if wants_page => page::error(&session, &error),
+            Err(error) if wants_page => page::error(&session, &error, &console_page(&self.app, &session)),
             Err(error) => problem_response(error),
         };
         if is_entry {
@@ -122,17 +122,12 @@ impl SessionPages {
 
     /// Redirects to the console, which logs the visitor in and returns to the same path.
     fn to_console(&self, session: &SessionName, port: Option<u16>, uri: &Uri) -> Response {
-        let console = self
-            .app
-            .browsers()
-            .console_url()
-            .unwrap_or_else(|| self.app.options().advertise_http.clone());
         let query = form_urlencoded::Serializer::new(String::new())
             .append_pair("session", session.as_str())
             .extend_pairs(port.map(|port| ("port", port.to_string())))
             .append_pair("path", uri.path_and_query().map_or("/", PathAndQuery::as_str))
             .finish();
-        let location = format!("{}/console/open?{query}", console.trim_end_matches('/'));
+        let location = format!("{}/open?{query}", console(&self.app));
         (StatusCode::SEE_OTHER, [(header::LOCATION, location)]).into_response()
     }
 
@@ -183,7 +178,8 @@ impl SessionPages {
         let port = PortTarget(host.port);
         if request.uri().path() == viewer::STATUS_PATH {
             let method = request.method().clone();
-            return viewer::status(&self.app, &caller, &session, port, method).await;
+            let console = console_page(&self.app, &session.name);
+            return viewer::status(&self.app, &caller, &session, port, method, console).await;
         }
         if !is_open(&session, Some(port)) {
             if is_navigation(&request) && !session.state.is_final() {
@@ -383,6 +379,19 @@ pub(crate) fn entry_link(
     let url = domain.url(&session.name, port);
     let url = format!("{}{ENTRY_PATH}?grant={grant}", url.trim_end_matches('/'));
     Some((url, expires_at))
+}
+
+/// Returns the address of the console, without a final `/`.
+fn console(app: &AppState) -> String {
+    let url = app.browsers().console_url();
+    let url = url.unwrap_or_else(|| app.options().advertise_http.clone());
+    format!("{}/console", url.trim_end_matches('/'))
+}
+
+/// Returns the page of a session in the console. The buttons for its next action lead there: the program controls the origin of the
+/// session, so no request from that may restart it.
+fn console_page(app: &AppState, session: &SessionName) -> String {
+    format!("{}/sessions/{session}", console(app))
 }
 
 /// Returns whether a redirect to this path stays on the same host. Browsers read `//` and `/\` as the start of a host name,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use regent_state::operation::{SessionAccess, SessionOperation};
 use regent_state::record::{self, Action, CommandState, Session};
 use regent_state::{Caller, Operation, Permission, Request, State};
+use regent_types::next_action::NextAction;
 use regent_types::session::SessionState;
 use regent_types::stream::PortTarget;
 use regent_types::{Code, SessionName};
@@ -145,7 +146,8 @@ pub(super) async fn wait_until_running(
                     "{}; load the page again to wake it",
                     describe_for(app, caller, &session)
                 );
-                return Err(ApiError::new(Code::WrongState, detail));
+                // Pages take a status of 503 as temporary. After any other, JupyterLab gives up its kernel.
+                return Err(ApiError::new(Code::SessionAsleep, detail));
             }
             _ if session.state.is_final() => return Err(ended(app, caller, &session)),
             _ if Instant::now() >= deadline => return Err(not_running(app, caller, &session)),
@@ -156,7 +158,8 @@ pub(super) async fn wait_until_running(
         if session.state.sleep() != Some(record::Sleep::Stopped)
             && let Some(offline) = agent_offline(&app.node().view().state, &session, now, RECONNECT_TIMEOUT)
         {
-            return Err(offline.into());
+            let next = next_action(app, &app.node().view().state, caller, &session);
+            return Err(ApiError::from(offline).with_next(next));
         }
         wake(app, caller, &session).await?;
         if let Ok(Err(_)) = timeout(CHECK_INTERVAL, applied.changed()).await {
@@ -167,26 +170,21 @@ pub(super) async fn wait_until_running(
 
 /// Returns the error for a session that has ended.
 pub(crate) fn ended(app: &AppState, caller: &AuthenticatedCaller, session: &Session) -> ApiError {
-    if is_guest(app, caller, session) {
-        return ApiError::new(Code::WrongState, describe_for_guest(session));
+    let next = next_action(app, &app.node().view().state, caller, session);
+    ApiError::new(Code::WrongState, describe_for(app, caller, session)).with_next(next)
+}
+
+/// Returns the advice about a session. Guests get none, because it can tell of files.
+pub(crate) fn next_action(
+    app: &AppState,
+    state: &State,
+    caller: &AuthenticatedCaller,
+    session: &Session,
+) -> Option<NextAction> {
+    if !caller.may(state, Permission::ReadSession(session)) {
+        return None;
     }
-    let state = describe(session);
-    let name = &session.name;
-    let expires_at = session
-        .options
-        .max_duration
-        .map(|limit| session.created_at.plus(limit));
-    let detail = match (&session.state, session.agent.as_ref()) {
-        _ if session.is_deleted => state,
-        _ if expires_at.is_some_and(|at| at.0 <= app.node().cluster_now()) => {
-            format!("{state}; a new session of the same name takes over its files")
-        }
-        (record::SessionState::Lost { .. }, Some(agent)) => format!(
-            "{state}; `regent session restart {name}` needs the files on agent {agent}, or --empty-home"
-        ),
-        _ => format!("{state}; `regent session restart {name}` starts it again"),
-    };
-    ApiError::new(Code::WrongState, detail)
+    regent_panics::catch(|| state.next_action(session, &caller.token, app.node().cluster_now())).ok()?
 }
 
 /// Returns the error for a session that does not run yet.

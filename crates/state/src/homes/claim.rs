@@ -177,7 +177,7 @@ pub(crate) fn select_again(state: &State, session: &Session, is_empty: bool) -> 
     }
     if let (Claim::New, Some(name)) = (&claim, &session.options.home) {
         return Err(Rejection::WrongState(format!(
-            "home {name} of session {} was deleted or assigned to another user; restart it with --empty-home",
+            "home {name} of session {} was deleted or assigned to another user; restart it with an empty home",
             session.name
         )));
     }
@@ -231,14 +231,14 @@ fn check_other_template(state: &State, home: &Home, session: &Session) -> Result
     let name = &home.name;
     if state.is_bound(home) {
         return Err(Rejection::WrongState(format!(
-            "home {name} belongs to template {}, which is or was locked, reserved or `restricted`; choose another home with --home",
+            "home {name} belongs to template {}, which is or was locked, reserved or `restricted`; choose another home",
             home.template
         )));
     }
     // Files that a user has prepared could run her programs beside the secrets of the template.
     if !state.allows_exec(session) {
         return Err(Rejection::WrongState(format!(
-            "template {} has `allowExec: false`, so it cannot use home {name} of another template; choose another home with --home",
+            "template {} has `allowExec: false`, so it cannot use home {name} of another template; choose another home",
             session.template
         )));
     }
@@ -261,7 +261,7 @@ fn check_same_template(state: &State, home: &Home, session: &Session) -> Result<
         .is_some_and(|now| now.version == session.options.template_version);
     if home.is_bound && home.session != session.name && !is_current {
         return Err(Rejection::WrongState(format!(
-            "another session has used home {name}, and template {template} has changed; restart with --update"
+            "another session has used home {name}, and template {template} has changed; update the session"
         )));
     }
     Ok(())

@@ -141,7 +141,7 @@ pub(crate) fn check_disk(
         "delete sessions or homes"
     };
     Err(Rejection::QuotaExceeded(format!(
-        "other sessions and homes of {} take {} of {} disk space, and the session needs {}; choose less with --disk, or {remedy}",
+        "other sessions and homes of {} take {} of {} disk space, and the session needs {}; choose less disk space, or {remedy}",
         user.name,
         Memory::rounded(others),
         Memory(max >> 20 << 20),

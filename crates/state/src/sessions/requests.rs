@@ -270,7 +270,7 @@ pub(super) fn require_restartable(
     if session.state.is_restoring() && !op.empty_home {
         return Err(wrong_state(
             session,
-            "it starts when its files have arrived; --empty-home starts it without them",
+            "it starts when its files have arrived, or at once with an empty home",
         ));
     }
     if session.state.is_final() || session.sleeps_without_agent() {
@@ -305,9 +305,7 @@ pub(super) fn find_room(state: &State, session: &Session, home: &Claim) -> Resul
         let why = placement::describe(&reasons);
         wrong_state(
             session,
-            &format!(
-                "{why}; try again when that has changed, or restart it with an empty home (--empty-home)"
-            ),
+            &format!("{why}; try again when that has changed, or restart it with an empty home"),
         )
     })
 }

@@ -158,7 +158,7 @@ fn select_size<'a>(
     }
     if !excesses.is_empty() {
         let message = format!(
-            "are too large for template {name}: {}; choose less, or another --size",
+            "are too large for template {name}: {}; choose less, or another size",
             excesses.join(", ")
         );
         return Err(Rejection::invalid("resources", message));

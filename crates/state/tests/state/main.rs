@@ -10,6 +10,7 @@ mod layers;
 mod limits;
 mod logins;
 mod names;
+mod next_action;
 mod properties;
 mod reservations;
 mod restore;

@@ -9,7 +9,7 @@ use crate::harness::step::upload;
 use crate::harness::world::World;
 
 /// Returns a cluster with a store and two agents with one place each. Alice's session `s` runs on `a`.
-fn running(options: &str) -> World {
+pub(crate) fn running(options: &str) -> World {
     let mut world = World::new();
     let steps = format!(
         r#"init

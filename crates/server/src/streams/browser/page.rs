@@ -44,12 +44,23 @@ pub(super) fn asleep(session: &Session) -> Response {
 }
 
 /// Returns a page with the reason why a session cannot be opened. Loads itself again after a temporary error.
-pub(super) fn error(session: &SessionName, error: &ApiError) -> Response {
+pub(super) fn error(session: &SessionName, error: &ApiError, console: &str) -> Response {
     let problem = error.problem();
     let status = StatusCode::from_u16(problem.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let is_temporary = matches!(problem.status, 429 | 502 | 503);
     let reload = is_temporary.then_some(ERROR_RELOAD);
-    page(status, session, &problem.title, &escape(&problem.detail), reload)
+    let mut detail = escape(&problem.detail);
+    if let Some(next) = problem.next_action() {
+        let link = next
+            .label
+            .map(|label| format!("<a href=\"{}\" target=\"_blank\">{label}</a>", escape(console)));
+        detail = format!(
+            "{detail}. {} {}",
+            escape(&next.explanation),
+            link.unwrap_or_default()
+        );
+    }
+    page(status, session, &problem.title, &detail, reload)
 }
 
 fn page(

@@ -70,7 +70,7 @@ impl JobResult {
                 "it already has files of this home; if agents share a storage, set --shared-storage"
             }
             Self::Missing => {
-                "it does not find the current files; `regent session restart` restores the last save"
+                "it does not find the current files; a restart of the session restores the last save"
             }
             Self::Progress(_) | Self::Saved { .. } | Self::Restored | Self::Behind => {
                 "it has sent the result of another job"

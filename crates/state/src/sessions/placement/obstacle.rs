@@ -73,7 +73,7 @@ impl fmt::Display for Obstacle<'_> {
             Self::Offline("") => f.write_str("offline"),
             Self::Offline(reason) => write!(f, "offline ({reason})"),
             Self::NoLeader => f.write_str("none of its replicas is leading"),
-            Self::Unhealthy => f.write_str("unhealthy; operators see the cause in `regent cluster status`"),
+            Self::Unhealthy => f.write_str("unhealthy; operators see the cause in the status of the cluster"),
             Self::LowOnDisk => f.write_str("its disk is almost full"),
             Self::Promised => f.write_str("its free room goes to a queued session"),
             Self::Cordoned => f.write_str("cordoned"),
@@ -94,9 +94,7 @@ impl fmt::Display for Obstacle<'_> {
             Self::Software(name) if name.starts_with(LOCAL_IMAGE_PREFIX) => {
                 write!(f, "it does not have the image {name}; build it there, or set `baseImage` to an image in a registry")
             }
-            Self::Software(name) => {
-                write!(f, "{name} is not installed; for a shipped template, run `sudo regent template install TEMPLATE` there")
-            }
+            Self::Software(name) => write!(f, "{name} is not installed"),
             Self::RunsNoSessions => f.write_str("it runs no sessions (its registration has no `capabilities.runs`)"),
             Self::NeedsContainer => f.write_str("`volumeMounts` need an agent with containers; sandboxes take `folders`"),
             Self::Gpu { max: 0, .. } => f.write_str("it has no GPUs for sessions"),
