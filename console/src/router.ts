@@ -19,11 +19,17 @@ export function to(path: string[], query: Record<string, string> = {}): string {
   return BASE + path.map(encodeURIComponent).join('/') + (search && `?${search}`);
 }
 
+/** Records a click in the console. A reload of this page then counts as one, too. */
+export function choose(): void {
+  isChosen.value = true;
+  history.replaceState({ isChosen: true }, '');
+}
+
 export function go(address: string, replace = false): void {
-  if (replace) history.replaceState(null, '', address);
+  if (replace) history.replaceState(history.state, '', address);
   else history.pushState(null, '', address);
   place.value = read();
-  if (!replace) isChosen.value = true;
+  if (!replace) choose();
   if (!replace) scrollTo(0, 0);
 }
 
@@ -37,6 +43,8 @@ export function setQuery(name: string, value: string): void {
 
 /** Follows links to other pages without loading the console again. */
 export function start(): void {
+  const [navigation] = performance.getEntriesByType('navigation') as PerformanceNavigationTiming[];
+  isChosen.value = navigation?.type === 'reload' && history.state?.isChosen === true;
   addEventListener('popstate', () => {
     isChosen.value = false;
     place.value = read();

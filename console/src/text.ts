@@ -54,3 +54,10 @@ export function plural(count: number, noun: string, nouns = `${noun}s`): string 
 export function capitalised(text: string): string {
   return text.charAt(0).toUpperCase() + text.slice(1);
 }
+
+/** Writes the times in a text of the server in the user's time zone. */
+export function withLocalTimes(text: string): string {
+  return text.replace(/\d{4}-\d\d-\d\dT[\d:.]+Z/g, (time) =>
+    new Date(time).toLocaleString([], { dateStyle: 'medium', timeStyle: 'short' }),
+  );
+}

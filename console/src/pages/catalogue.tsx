@@ -1,11 +1,14 @@
 // The templates from which a user can start sessions. This is the first page of users.
-import { useEffect } from 'preact/hooks';
-import type { Template } from '../api/types';
-import { place, setQuery, to } from '../router';
+import { useEffect, useState } from 'preact/hooks';
+import { ApiProblem, send } from '../api/client';
+import type { Session, Template } from '../api/types';
+import { go, place, setQuery, to } from '../router';
+import { isCurrent } from '../session/actions';
 import { OwnSessions, SharedSessions } from '../session/cards';
-import { readTemplate, templates } from '../state/live';
-import { isOperator } from '../state/login';
+import { readTemplate, sessions, templates } from '../state/live';
+import { isOperator, user } from '../state/login';
 import { categoryOf, matchesTemplate, resourcesOf, sizeOf, TemplateIcon, titleOf } from '../template';
+import { attempt } from '../ui/dialog';
 import { Search } from '../ui/filters';
 import { Heading } from '../ui/show';
 import { NewSession } from './new_session';
@@ -68,10 +71,37 @@ function isForTests(template: Template): boolean {
   return template.builtIn && !template.manifest.spec.ports?.length;
 }
 
+/** Returns whether a template needs no question: it has defaults for everything, and its files are kept. */
+function startsAtOnce({ manifest: { spec }, unavailable }: Template): boolean {
+  return Boolean(spec.persistentHome) && !unavailable && (spec.parameters ?? []).every((one) => one.default != null);
+}
+
+/** Goes to the user's session of a template. Creates it if she has none, if possible under a name that she can remember. */
+async function start(template: Template): Promise<void> {
+  const login = user.value?.username ?? '';
+  const isOwn = (one: Session) => one.user === login && one.template === template.name && isCurrent(one);
+  const create = (name?: string) => send<Session>('POST', '/sessions', { template: template.name, name });
+  const createWithoutName = (error: Error) => {
+    if (error instanceof ApiProblem && ['session_exists', 'invalid_request'].includes(error.code)) return create();
+    throw error;
+  };
+  const name = `${login.split('@')[0]}-${template.name}`.toLowerCase().replace(/[^a-z0-9]+/g, '-');
+  const session = sessions.all.value.find(isOwn) ?? (await create(name).catch(createWithoutName));
+  go(to(['sessions', session.name]));
+}
+
 function Card({ template }: { template: Template }) {
+  const form = to(['new'], { template: template.name });
+  const [isStarting, setStarting] = useState(false);
+  const click = (event: MouseEvent) => {
+    event.preventDefault();
+    if (isStarting) return;
+    setStarting(true);
+    void attempt(() => start(template)).finally(() => setStarting(false));
+  };
   return (
     <li>
-      <a href={to(['new'], { template: template.name })}>
+      <a href={form} {...(startsAtOnce(template) && { onClick: click })} aria-busy={isStarting}>
         <TemplateIcon name={template.name} template={template} />
         <div>
           <strong>{titleOf(template)}</strong>
@@ -86,6 +116,11 @@ function Card({ template }: { template: Template }) {
           </p>
         )}
       </a>
+      {startsAtOnce(template) && (
+        <a class="options" href={form} aria-label={`Options for ${titleOf(template)}`}>
+          Options
+        </a>
+      )}
     </li>
   );
 }

@@ -2,7 +2,7 @@
 import { useState } from 'preact/hooks';
 import { send } from '../api/client';
 import type { Home } from '../api/types';
-import { go, to } from '../router';
+import { go, place, setQuery, to } from '../router';
 import { homePath, useHomes } from '../state/homes';
 import { isAdmin, isOperator, user } from '../state/login';
 import { findTemplate } from '../template';
@@ -24,7 +24,13 @@ export function Homes() {
   const all = useHomes();
   const [recovering, setRecovering] = useState<Home | null>(null);
   const [openId, setOpenId] = useState<Home['id'] | null>(null);
-  const opened = all?.find((home) => home.id === openId);
+  // The page of a session links to the history of its home.
+  const linked = place.value.query.get('session');
+  const opened = all?.find((home) => home.id === openId || (linked && home.session === linked));
+  const close = () => {
+    setOpenId(null);
+    setQuery('session', '');
+  };
   const columns: Column<Home>[] = [
     { title: 'Name', text: (home) => [home.name, home.template], class: 'name' },
     {
@@ -75,7 +81,7 @@ export function Homes() {
         note={(home) => (home.saveError ? `The last save failed: ${home.saveError}` : home.notices?.at(-1))}
         empty={!all ? 'Loading' : all.length ? 'No home matches.' : EMPTY}
       />
-      {opened && <Snapshots home={opened} onClose={() => setOpenId(null)} />}
+      {opened && <Snapshots home={opened} onClose={close} />}
       {recovering?.state === 'trashed' && <Undelete home={recovering} onClose={() => setRecovering(null)} />}
       {recovering && recovering.state !== 'trashed' && <Assign home={recovering} onClose={() => setRecovering(null)} />}
     </>

@@ -1,8 +1,9 @@
-// The files in one save of a home: lists its folders, and downloads a file or folder.
+// The files in one save of a home: lists its folders, and puts back or downloads a file or folder.
 import { useEffect, useState } from 'preact/hooks';
 import { request } from '../api/client';
 import type { Home, SavedFolder } from '../api/types';
 import { MAX_DOWNLOAD, Path } from '../session/files';
+import { putBack } from '../session/put_back';
 import { receive, unpack } from '../session/tar';
 import { homePath } from '../state/homes';
 import { bytes, visible } from '../text';
@@ -15,12 +16,14 @@ export function SavedFiles({ home, snapshot }: { home: Home; snapshot: string })
   const [folder, setFolder] = useState(HOME);
   const [listing, setListing] = useState<SavedFolder | null>(null);
   const [error, setError] = useState('');
+  const [progress, setProgress] = useState('');
   const address = (action: string, path: string) =>
     homePath(home, action, { snapshot, path: path.slice(HOME.length + 1) });
 
   useEffect(() => {
     let isShown = true;
     setListing(null);
+    setProgress('');
     setError('');
     request(address('/files', folder))
       .then((response) => response.json())
@@ -31,8 +34,19 @@ export function SavedFiles({ home, snapshot }: { home: Home; snapshot: string })
     };
   }, [home.id, snapshot, folder]);
 
+  const archiveOf = async (name: string) =>
+    receive((await request(address('/export', `${folder}/${name}`))).body!, MAX_DOWNLOAD);
+  const restore = async (name: string) => {
+    if (!home.session) throw new Error('Start a session with this home first, or download the file.');
+    setError('');
+    setProgress(`Putting back ${visible(name)}`);
+    const used = await putBack(home.session, folder.slice(HOME.length + 1), name, await archiveOf(name));
+    setProgress(
+      used === name ? `${visible(name)} is back.` : `${visible(name)} exists, so it is back as ${visible(used)}.`,
+    );
+  };
   const fetchEntry = async (name: string, kind: string) => {
-    const archive = await receive((await request(address('/export', `${folder}/${name}`))).body!, MAX_DOWNLOAD);
+    const archive = await archiveOf(name);
     const file = kind === 'file' ? (await unpack(archive))[0] : undefined;
     download(file?.content ?? archive, file ? name : `${name}.tar`);
   };
@@ -44,7 +58,7 @@ export function SavedFiles({ home, snapshot }: { home: Home; snapshot: string })
           {error}
         </p>
       ) : (
-        <p role="status">{summary(listing)}</p>
+        <p role="status">{progress || summary(listing)}</p>
       )}
       <ul class="saved-files">
         {listing?.entries.map(({ name, kind, bytes: size }) => (
@@ -60,6 +74,14 @@ export function SavedFiles({ home, snapshot }: { home: Home; snapshot: string })
             )}
             <button
               type="button"
+              onClick={() => restore(name).catch((failure: Error) => setError(failure.message))}
+              aria-label={`Put back ${visible(name)}`}
+            >
+              Put back
+            </button>
+            <button
+              type="button"
+              class="quiet"
               onClick={() => fetchEntry(name, kind).catch((failure: Error) => setError(failure.message))}
               aria-label={`Download ${visible(name)}`}
             >

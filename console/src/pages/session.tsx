@@ -1,10 +1,10 @@
 // One session: its details, log, terminal, files and desktop.
 import type { ComponentChildren } from 'preact';
 import { useEffect, useState } from 'preact/hooks';
-import { ApiProblem, read } from '../api/client';
+import { ApiProblem, poll } from '../api/client';
 import type { Session } from '../api/types';
-import { isChosen, place, to } from '../router';
-import { desktopPort, hasEnded, isGuest, mayExec, SessionButtons } from '../session/actions';
+import { choose, isChosen, place, to } from '../router';
+import { desktopPort, hasEnded, isGuest, mayExec, NextAction, SessionButtons } from '../session/actions';
 import { Desktop } from '../session/desktop';
 import { Details } from '../session/details';
 import { Files } from '../session/files';
@@ -13,11 +13,13 @@ import { noteOf, stateOf } from '../session/status';
 import { preload, Terminal } from '../session/terminal';
 import { sessions } from '../state/live';
 import { TemplateIcon } from '../template';
-import { capitalised } from '../text';
+import { capitalised, withLocalTimes } from '../text';
 import { fullTime, Heading, State } from '../ui/show';
 
 /** These tabs start programs or take the keyboard, so a link from another site must not open them. */
 const INTERACTIVE = ['terminal', 'files', 'desktop'];
+/** Interval of reads for changes that cause no event, such as the last activity and the next action. */
+const REFRESH_INTERVAL_MS = 10_000;
 
 export function SessionPage({ name }: { name: string }) {
   const listed = sessions.all.value.find((session) => session.name === name);
@@ -26,19 +28,18 @@ export function SessionPage({ name }: { name: string }) {
   /** Tabs that stay alive while another one is shown. */
   const [opened] = useState(() => new Set<string>());
   useEffect(() => {
-    const stop = new AbortController();
-    read<Session>(`/sessions/${encodeURIComponent(name)}`, stop.signal).then(
-      (session) => {
-        setDetails(session);
-        setError('');
-      },
-      (failure) => failure instanceof ApiProblem && setError(failure.message),
-    );
-    return () => stop.abort();
-  }, [name, listed?.updatedAt]);
+    const show = (session: Session) => {
+      setDetails(session);
+      setError('');
+    };
+    const fail = (failure: Error) => failure instanceof ApiProblem && setError(failure.message);
+    // Only the leader knows the last activity, so this read cannot be stale.
+    return poll(`/sessions/${encodeURIComponent(name)}`, REFRESH_INTERVAL_MS, show, fail);
+  }, [name, listed?.updatedAt, listed && stateOf(listed)]);
   useEffect(preload, []);
 
-  const session = listed ? { ...listed, ports: listed.ports ?? details?.ports } : details;
+  const current = details?.id === listed?.id ? details : null;
+  const session = listed ? { ...listed, ports: current?.ports ?? listed.ports } : details;
   if (!session) return <Heading title={name} note={error || 'Loading'} />;
   const vnc = desktopPort(session);
   const isLive = !hasEnded(session);
@@ -68,13 +69,14 @@ export function SessionPage({ name }: { name: string }) {
         title={name}
         note={
           <>
-            <State value={stateOf(session)} /> {noteOf(session)}
+            <State value={stateOf(session)} /> {withLocalTimes(noteOf(session))}
           </>
         }
         icon={<TemplateIcon name={session.template} size="large" />}
       >
         <SessionButtons session={session} />
       </Heading>
+      {details?.next && details.state === session.state && <NextAction session={session} next={details.next} />}
       {session.outdated && isLive && !isGuest(session) && (
         <p class="attention calm">
           The template of this session, or its rights to shared folders, have changed. Update applies that.
@@ -105,7 +107,7 @@ export function SessionPage({ name }: { name: string }) {
       {!opened.has(tab) && (
         <p class="empty">
           This session belongs to {session.user}.{' '}
-          <button type="button" onClick={() => (isChosen.value = true)}>
+          <button type="button" onClick={choose}>
             Connect
           </button>
         </p>

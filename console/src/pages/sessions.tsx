@@ -2,7 +2,7 @@
 import { useState } from 'preact/hooks';
 import type { Session } from '../api/types';
 import { place, to } from '../router';
-import { hasEnded, SessionButtons } from '../session/actions';
+import { hasEnded, isCurrent, SessionButtons } from '../session/actions';
 import { BulkActions } from '../session/bulk';
 import { SharedSessions } from '../session/cards';
 import { drainedOf, noteOf, rankOf, stateOf } from '../session/status';
@@ -69,7 +69,7 @@ export function Sessions() {
     matchesSearch(session.name, session.user, session.template, session.agentId, session.reason, ...session.tags),
   );
   const shown = found.filter((session) => hasState(session, state));
-  const hidden = state ? [] : found.filter(hasEnded);
+  const hidden = state ? [] : found.filter((session) => !isCurrent(session));
   const failed = hidden.filter((session) => session.state !== 'terminated').length;
   const note = (
     <>
@@ -173,7 +173,8 @@ function homeOf(session: Session) {
 }
 
 function hasState(session: Session, state: string): boolean {
-  if (state === '' || state === 'ended') return hasEnded(session) === (state === 'ended');
+  if (state === '') return isCurrent(session);
+  if (state === 'ended') return hasEnded(session);
   return state === 'all' || stateOf(session) === state;
 }
 

@@ -31,13 +31,15 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
   const revert = async (snapshot: string) => {
     const restart = home.session ? ` Session ${home.session} restarts.` : '';
     const text = `Home ${home.name} gets the files of snapshot ${snapshot}. Its current files become a new snapshot.${restart}`;
-    if (await ask('Revert this home?', text, 'Revert home'))
-      await send('POST', homePath(home, '/revert'), { snapshot });
+    if (!(await ask('Revert this home?', text, 'Revert home'))) return;
+    await send('POST', homePath(home, '/revert'), { snapshot });
+    setBrowsing('');
   };
   const remove = async (snapshot: string) => {
     const text = `The files of snapshot ${snapshot} are lost for good.`;
-    if (await ask('Delete this snapshot?', text, 'Delete snapshot'))
-      await send('DELETE', homePath(home, '/snapshots', { snapshot }));
+    if (!(await ask('Delete this snapshot?', text, 'Delete snapshot'))) return;
+    await send('DELETE', homePath(home, '/snapshots', { snapshot }));
+    setBrowsing('');
   };
   const dismiss = () => send('DELETE', homePath(home, '/notices')).catch((failure: Error) => setError(failure.message));
   const fetchArchive = async (snapshot: string) => {
@@ -53,7 +55,6 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
     download(await new Response(body?.pipeThrough(counter)).blob(), `${home.name}-${snapshot}.tar`);
   };
   const actions = {
-    Browse: async (snapshot: string) => setBrowsing(snapshot),
     Revert: revert,
     Copy: async (snapshot: string) => setCopying(snapshot),
     Export: fetchArchive,
@@ -69,11 +70,28 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
     action.catch((failure: Error) => setError(failure.message)).finally(() => setStatus(''));
   };
 
-  if (browsing) {
+  if (browsing && !copying) {
     return (
       <Dialog title={`Files of ${home.name}@${browsing}`} onClose={onClose}>
         <SavedFiles home={home} snapshot={browsing} />
+        {status && <p role="status">{status}</p>}
+        {error && (
+          <p class="error" role="alert">
+            {error}
+          </p>
+        )}
         <div class="actions">
+          <span class="muted">The whole save:</span>
+          {Object.entries(actionsOf(browsing)).map(([label, action]) => (
+            <button
+              type="button"
+              class="quiet"
+              onClick={() => run(action(browsing))}
+              aria-label={`${label} ${browsing}`}
+            >
+              {label}
+            </button>
+          ))}
           <button type="button" onClick={() => setBrowsing('')}>
             Back to the history
           </button>
@@ -126,7 +144,7 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
       >
         <Field label="Name of a new snapshot" name="snapshot" required />
       </Form>
-      <ol>
+      <ol class="saves">
         {saves.map(({ name, createdAt, bytes: size, exact, partial, atRisk }) => (
           <li key={name}>
             <p>
@@ -135,13 +153,9 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
             </p>
             {partial && <p class="error">It lacks files that could not be saved.</p>}
             {atRisk && <p class="error">It may be damaged, or its store is offline.</p>}
-            <div class="actions">
-              {Object.entries(actionsOf(name)).map(([label, action]) => (
-                <button type="button" onClick={() => run(action(name))} aria-label={`${label} ${name}`}>
-                  {label}
-                </button>
-              ))}
-            </div>
+            <button type="button" onClick={() => setBrowsing(name)} aria-label={`Browse ${name}`}>
+              Browse
+            </button>
           </li>
         ))}
       </ol>

@@ -1,21 +1,34 @@
 // Actions on a session, and the rules when they are possible.
-import { useEffect, useState } from 'preact/hooks';
-import { read, send } from '../api/client';
+import { useState } from 'preact/hooks';
+import { send } from '../api/client';
 import type { Session, Template } from '../api/types';
 import { go, to } from '../router';
 import { isOperator, user } from '../state/login';
-import { offlineAgents } from '../state/offline';
 import { findTemplate, SizeField } from '../template';
+import { withLocalTimes } from '../text';
 import { ask, attempt, FormDialog } from '../ui/dialog';
 import { stateOf } from './status';
 
-export type Port = NonNullable<Template['manifest']['spec']['ports']>[number];
+export type Port = NonNullable<Template['manifest']['spec']['ports']>[number] & {
+  missingProgram?: string | null;
+};
 
 const FINAL: readonly string[] = ['terminated', 'failed', 'lost'];
 const RESTARTABLE: readonly string[] = ['running', 'hibernated', 'restarting'];
+/** What becomes of the files that a restart leaves behind. */
+const KEPT = {
+  fromSave:
+    'If its old machine returns, the later changes become a snapshot. Until then, the old program may still run.',
+  emptyHome: 'Its old home stays on the page Homes, which shows for how long.',
+};
 
 export function hasEnded(session: Session): boolean {
   return FINAL.includes(session.state);
+}
+
+/** Returns whether lists show the session by default. A lost one stays until its owner restarts or deletes it. */
+export function isCurrent(session: Session): boolean {
+  return !hasEnded(session) || (session.state === 'lost' && !session.deleted);
 }
 
 export function canRestart(session: Session): boolean {
@@ -43,6 +56,11 @@ export function mayExec(session: Session): boolean {
 /** Returns the ports, the main one first. A session that is newer than the page has those of its template. */
 export function portsOf(session: Session): Port[] {
   return session.ports ?? specOf(session)?.ports ?? [];
+}
+
+/** Returns the ports that have a button, and whose programs are installed. */
+export function toolsOf(session: Session): Port[] {
+  return portsOf(session).filter((port) => port.displayName && isPage(port) && !port.missingProgram);
 }
 
 export function isTcp(port: Port): boolean {
@@ -101,40 +119,25 @@ export async function restart(session: Session): Promise<void> {
   }
 }
 
-async function restartEmpty(session: Session): Promise<void> {
-  const text = `Session ${session.name} starts again without its files. Its old home stays on the page Homes, which shows for how long.`;
-  if (await ask('Restart with an empty home?', text, 'Restart session')) {
-    await attempt(() => send('POST', path(session, 'restart'), { emptyHome: true }));
-  }
-}
-
-async function continueFromSave(session: Session): Promise<void> {
-  const text = `Session ${session.name} starts on another machine, without its later changes. If its old machine returns, they become a snapshot. Until then, the old program may still run.`;
-  if (await ask('Continue from the last save?', text, 'Continue')) {
-    await attempt(() => send('POST', path(session, 'restart'), { fromSave: true }));
-  }
-}
-
-/** Offers the last save while the agent is offline. Reads the session, because events do not have the time of that save. */
-function ContinueFromSave({ session }: { session: Session }) {
-  const isOffline = offlineAgents.value.get(session.agentId ?? '') ?? session.agentOffline;
-  const isWaiting = isOffline && !session.exclusive && !hasEnded(session) && session.state !== 'terminating';
-  const [savedAt, setSavedAt] = useState<string | null>();
-  useEffect(() => {
-    const stop = new AbortController();
-    setSavedAt(null);
-    if (isWaiting)
-      read<Session>(`/sessions/${session.name}`, stop.signal).then(
-        (current) => setSavedAt(current.savedAt),
-        () => {},
-      );
-    return () => stop.abort();
-  }, [session.id, isWaiting]);
-  if (!isWaiting || !savedAt) return null;
+/** Shows the advice of the server, with its button. */
+export function NextAction({ session, next }: { session: Session; next: NonNullable<Session['next']> }) {
+  const { request, label } = next;
+  const explanation = withLocalTimes(next.explanation);
+  const perform = async () => {
+    if (request === 'wake') return wake(session);
+    const leavesFiles = request === 'fromSave' || request === 'emptyHome';
+    if (leavesFiles && !(await ask(`${label}?`, `${explanation} ${KEPT[request]}`, 'Continue'))) return;
+    await attempt(() => send('POST', path(session, 'restart'), request === 'restart' ? {} : { [request]: true }));
+  };
   return (
-    <button type="button" class="primary" onClick={() => continueFromSave(session)}>
-      Continue from the save of {new Date(savedAt).toLocaleString([], { dateStyle: 'medium', timeStyle: 'short' })}
-    </button>
+    <section class={`attention next ${request === 'wake' ? 'calm' : 'warning'}`} aria-label="Next step">
+      <p>{explanation}</p>
+      {label && request !== 'none' && (
+        <button type="button" class="primary" onClick={perform}>
+          {label}
+        </button>
+      )}
+    </section>
   );
 }
 
@@ -175,12 +178,14 @@ export function deleteText(session: Session): string {
   return `${effect} ${session.home ? `Its persistent home ${session.home} is kept.` : 'Its temporary home is deleted, with all files.'}`;
 }
 
-/** The buttons that the state of the session allows. A table row has room for Restart only if the session has ended. */
+/** The buttons that the state of the session allows. On its page, `NextAction` wakes it, or restarts it after its end. */
 export function SessionButtons({ session, inRow }: { session: Session; inRow?: boolean }) {
   const state = stateOf(session);
   const [main] = portsOf(session);
   const isReachable = main && !hasEnded(session) && state !== 'terminating' && state !== 'unreachable';
-  const opener = isReachable && (isPage(main) || desktopPort(session) === 0) && (
+  // Each tool has its own button on the page of the session.
+  const hasPage = isReachable && !main.displayName && (isPage(main) || desktopPort(session) === 0);
+  const opener = hasPage && (
     <button type="button" class="primary" onClick={() => open(session)} aria-label={`Open ${session.name}`}>
       Open
     </button>
@@ -199,28 +204,22 @@ export function SessionButtons({ session, inRow }: { session: Session; inRow?: b
           Connect
         </button>
       )}
-      {!inRow && <ContinueFromSave session={session} />}
       {canHibernate(session) && (
         <button type="button" onClick={() => hibernate(session)} aria-label={`Hibernate ${session.name}`}>
           Hibernate
         </button>
       )}
-      {state === 'hibernated' && (
+      {state === 'hibernated' && inRow && (
         <button type="button" onClick={() => wake(session)} aria-label={`Wake ${session.name}`}>
           Wake
         </button>
       )}
-      {canRestart(session) && (!inRow || hasEnded(session)) && (
+      {canRestart(session) && Boolean(inRow) === hasEnded(session) && (
         <button type="button" onClick={() => restart(session)} aria-label={`Restart ${session.name}`}>
           Restart
         </button>
       )}
       {canRestart(session) && !inRow && <Update session={session} />}
-      {canRestart(session) && !inRow && hasEnded(session) && (
-        <button type="button" class="quiet" onClick={() => restartEmpty(session)}>
-          Restart with an empty home
-        </button>
-      )}
       {canDelete(session) && (
         <button type="button" onClick={() => remove(session)} aria-label={`Delete ${session.name}`}>
           Delete

@@ -8,7 +8,7 @@ import { sessions } from '../state/live';
 import { user } from '../state/login';
 import { TemplateIcon } from '../template';
 import { State } from '../ui/show';
-import { hasEnded } from './actions';
+import { isCurrent } from './actions';
 import { rankOf, stateOf } from './status';
 
 /** Cards that are shown at first. */
@@ -19,7 +19,7 @@ const SHARED_INTERVAL_MS = 5_000;
 const MAX_SHARED = 1_000;
 
 export function OwnSessions() {
-  const own = sessions.all.value.filter((session) => session.user === user.value?.username && !hasEnded(session));
+  const own = sessions.all.value.filter((session) => session.user === user.value?.username && isCurrent(session));
   return <Cards title="Your sessions" sessions={own} count={RECENT} more={<a href={to(['sessions'])}>Show all</a>} />;
 }
 

@@ -2,20 +2,20 @@
 import { useEffect, useState } from 'preact/hooks';
 import { poll, send, stale } from '../api/client';
 import type { Session, SessionUsage, TimelineEntry } from '../api/types';
-import { to } from '../router';
+import { go, to } from '../router';
 import { isOperator } from '../state/login';
 import { findTemplate, sizeOf, titleOf } from '../template';
-import { bytes, cores, quantity } from '../text';
+import { bytes, cores, quantity, withLocalTimes } from '../text';
 import { Chart } from '../ui/chart';
 import { attempt, Field, Form } from '../ui/dialog';
 import { Ago, Copy, Facts, Panel } from '../ui/show';
-import { hasEnded, isGuest, isPage, isTcp, open, type Port, portsOf } from './actions';
+import { hasEnded, isGuest, isPage, isTcp, mayExec, open, type Port, portsOf, toolsOf } from './actions';
 import { exitText } from './status';
 
 const USAGE_INTERVAL_MS = 2_000;
 /** Measurements in the charts: about five minutes. */
 const SAMPLES = 100;
-/** Interval of reads for changes that cause no event, such as the last activity. */
+/** Interval of reads for entries of the timeline that change no session. */
 const REFRESH_INTERVAL_MS = 10_000;
 
 const ISOLATION: Record<string, string> = {
@@ -30,8 +30,10 @@ export function Details({ session, more }: { session: Session; more: Session | n
   const isLive = !hasEnded(session);
   const ports = portsOf(session);
   const environment = Object.entries(more?.program?.env ?? {});
+  const plainPorts = ports.filter((port) => !port.displayName || !isPage(port));
   return (
     <>
+      {isLive && <Tools session={session} />}
       {more?.lastOutput && (
         <Panel title="Last output">
           <pre class="output" tabIndex={0}>
@@ -42,11 +44,11 @@ export function Details({ session, more }: { session: Session; more: Session | n
       {isOwner && session.programRuns && <Charts session={session} />}
       <div class="halves">
         <div>
-          {isLive && ports.length > 0 && (
+          {isLive && plainPorts.length > 0 && (
             <Panel title="Ports">
               <ul class="rows">
-                {ports.map((port, n) => (
-                  <PortRow session={session} port={port} address={n === 0 ? more?.status.url : null} />
+                {plainPorts.map((port) => (
+                  <PortRow session={session} port={port} address={port === ports[0] ? more?.status.url : null} />
                 ))}
               </ul>
             </Panel>
@@ -72,6 +74,30 @@ export function Details({ session, more }: { session: Session; more: Session | n
         </details>
       )}
     </>
+  );
+}
+
+/** A button for each tool of the template, and the ways to a shell. */
+function Tools({ session }: { session: Session }) {
+  const tools = toolsOf(session);
+  const hasShell = mayExec(session) && (tools.length > 0 || session.persistentHome);
+  if (tools.length === 0 && !hasShell) return null;
+  return (
+    <section class="panel tools" aria-label="Tools">
+      <div>
+        {tools.map((port) => (
+          <button type="button" class="primary" onClick={() => open(session, port)}>
+            {port.displayName}
+          </button>
+        ))}
+        {hasShell && (
+          <button type="button" class="primary" onClick={() => go(to(['sessions', session.name, 'terminal']))}>
+            Terminal
+          </button>
+        )}
+      </div>
+      {hasShell && <Copy text={`regent ssh ${session.name}`} />}
+    </section>
   );
 }
 
@@ -147,12 +173,6 @@ function PortRow({ session, port, address }: { session: Session; port: Port; add
 }
 
 function About({ session, more }: { session: Session; more: Session | null }) {
-  const [current, setCurrent] = useState<Session>();
-  useEffect(
-    // Only the leader knows the last activity, so this read cannot be stale.
-    () => poll<Session>(`/sessions/${session.name}`, REFRESH_INTERVAL_MS, setCurrent),
-    [session.name, session.state],
-  );
   const agent = session.agentId;
   const template = findTemplate(session.template);
   // Guests do not get the name of a persistent home.
@@ -162,41 +182,54 @@ function About({ session, more }: { session: Session; more: Session | null }) {
       <Facts
         facts={[
           ['Template', template ? titleOf(template) : session.template],
-          ['Owner', session.user],
           ['Size', `${session.size ? `${session.size}: ` : ''}${sizeOf(session.resources)}`],
-          ['Cores reserved', cores(quantity(session.resources.cpuRequest ?? session.resources.cpu))],
-          ['Disk limit', session.resources.disk && bytes(quantity(session.resources.disk))],
-          ['Created', <Ago time={session.createdAt} />],
-          ['Last activity', <Ago time={current?.status.lastActivity} />],
-          ['Last exit', exitText(session.exit)],
-          ['Isolation', ISOLATION[more?.isolation ?? '']],
-          ['Agent', agent && (isOperator.value ? <a href={to(['agents', agent])}>{agent}</a> : agent)],
           ['Home', session.home ? <Home session={session} name={session.home} /> : unnamedHome],
-          ['Files saved', current?.saveStatus ?? (current?.savedAt && <Ago time={current.savedAt} />)],
-          [
-            'Shared folders',
-            session.folders
-              ?.map(({ name, writable }) => `${name} (${writable ? 'writable' : 'read-only'}, not saved)`)
-              .join(', '),
-          ],
+          ['Files saved', more?.saveStatus ?? (more?.savedAt && <Ago time={more.savedAt} />)],
           ['Hibernates', session.idleTimeout ? `when unused for ${session.idleTimeout}` : 'on request'],
-          ['Stops', session.stopAfter && `when paused for ${session.stopAfter}`],
-          ['Ends after', session.maxSessionDuration ?? 'never'],
-          ['Restarts', `${session.restarts ?? 0} (policy: ${session.restart})`],
-          [
-            'If its machine is lost',
-            session.exclusive ? 'replace, and never run twice (exclusive)' : session.onHostLost,
-          ],
-          ['Image', more?.program?.image],
-          ['Tags', session.tags.join(', ')],
         ]}
       />
+      <details>
+        <summary>More facts</summary>
+        <Facts
+          facts={[
+            ['Owner', session.user],
+            ['Cores reserved', cores(quantity(session.resources.cpuRequest ?? session.resources.cpu))],
+            ['Disk limit', session.resources.disk && bytes(quantity(session.resources.disk))],
+            ['Created', <Ago time={session.createdAt} />],
+            ['Last activity', <Ago time={more?.status.lastActivity} />],
+            ['Last exit', exitText(session.exit)],
+            ['Isolation', ISOLATION[more?.isolation ?? '']],
+            ['Agent', agent && (isOperator.value ? <a href={to(['agents', agent])}>{agent}</a> : agent)],
+            [
+              'Shared folders',
+              session.folders
+                ?.map(({ name, writable }) => `${name} (${writable ? 'writable' : 'read-only'}, not saved)`)
+                .join(', '),
+            ],
+            ['Stops', session.stopAfter && `when paused for ${session.stopAfter}`],
+            ['Ends after', session.maxSessionDuration ?? 'never'],
+            ['Restarts', `${session.restarts ?? 0} (policy: ${session.restart})`],
+            [
+              'If its machine is lost',
+              session.exclusive ? 'replace, and never run twice (exclusive)' : session.onHostLost,
+            ],
+            ['Image', more?.program?.image],
+            ['Tags', session.tags.join(', ')],
+          ]}
+        />
+      </details>
     </Panel>
   );
 }
 
 function Home({ session, name }: { session: Session; name: string }) {
-  return <>{isGuest(session) ? name : <a href={to(['homes'], { q: name })}>{name}</a>} (persistent)</>;
+  if (isGuest(session)) return <>{name} (persistent)</>;
+  return (
+    <>
+      <a href={to(['homes'], { q: name })}>{name}</a> (persistent) ·{' '}
+      <a href={to(['homes'], { q: name, session: session.name })}>Get a deleted file back</a>
+    </>
+  );
 }
 
 function Timeline({ session }: { session: Session }) {
@@ -210,7 +243,7 @@ function Timeline({ session }: { session: Session }) {
       <ol class="timeline" tabIndex={0} aria-label="Events, newest first">
         {entries.toReversed().map(({ time, text }) => (
           <li>
-            <Ago time={time} /> <span>{text}</span>
+            <Ago time={time} /> <span>{withLocalTimes(text)}</span>
           </li>
         ))}
       </ol>
@@ -250,7 +283,10 @@ function Sharing({ session }: { session: Session }) {
             submit={({ kind, guest }) => change('share', kind!, guest)}
             onDone={() => setRound(round + 1)}
           >
-            <small>Guests can do everything that the pages of this session offer. Send them its address.</small>
+            <small>
+              Guests can do everything that the pages of this session offer, with your files. They find it in their
+              console.
+            </small>
             <div class="columns">
               <Field label="Share with" name="kind" options={['user', 'group']} />
               <Field label="Name" name="guest" required />

@@ -87,6 +87,13 @@ export async function runReadOnly(session: string, command: string[]): Promise<s
   }
 }
 
+/** Runs a command once, and returns what it printed. */
+export async function runOnce(session: string, command: string[]): Promise<string> {
+  const output = await run(session, command);
+  if (output === null) throw new Error(CONNECTION_LOST);
+  return output;
+}
+
 /** Returns what a command printed, or `null` if the connection was lost. Fails if the command does. */
 function run(session: string, command: string[]): Promise<string | null> {
   return new Promise((resolve, reject) => {

@@ -9,7 +9,7 @@ test('the status of the agent overrides that in the session', () => {
   const [offline, online] = [new Map([['a', true]]), new Map([['a', false]])];
   const marked = session('running', { agentOffline: true, reason: 'agent a has been offline' });
   expect(stateOf(session('running'), offline)).toBe('unreachable');
-  expect(reasonOf(session('running'), offline)).toContain('declare it lost');
+  expect(reasonOf(session('running'), offline)).toBe('Agent a is offline.');
   expect(stateOf(session('failed'), offline)).toBe('failed');
   expect(stateOf(marked, new Map())).toBe('unreachable');
   expect([stateOf(marked, online), reasonOf(marked, online)]).toEqual(['running', '']);

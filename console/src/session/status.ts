@@ -9,18 +9,10 @@ export function stateOf(session: Session, offline = offlineAgents.value): Sessio
   return (session.state === 'running' || session.programRuns) && isOffline ? 'unreachable' : session.state;
 }
 
-const WITHOUT_AGENT: Record<string, string> = {
-  replace: 'moves to another agent after the host timeout',
-  restore: 'moves to another agent after the host timeout, if its files were saved',
-};
-
-/** Returns the reason for the state, or the remedy if the session is unreachable. */
+/** Returns the reason for the state. The page of the session adds the next action. */
 export function reasonOf(session: Session, offline = offlineAgents.value): string {
   const state = stateOf(session, offline);
-  if (state === 'unreachable') {
-    const next = WITHOUT_AGENT[session.onHostLost ?? ''] ?? 'waits for it';
-    return `Agent ${session.agentId} is offline, and the session ${next}. An operator can start the agent or declare it lost.`;
-  }
+  if (state === 'unreachable') return `Agent ${session.agentId} is offline.`;
   // The agent has returned since the session was read, so the reason is stale.
   return state === 'running' && session.agentOffline ? '' : session.reason;
 }

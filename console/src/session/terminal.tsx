@@ -1,11 +1,22 @@
 // A terminal in a session. xterm.js is loaded when it is first used.
 import { useEffect, useRef, useState } from 'preact/hooks';
 import type { Session } from '../api/types';
-import { wake } from './actions';
 import { Execution, type ExitStatus } from './exec';
 
-/** Starts the best shell that the session has. */
-const SHELL = ['sh', '-c', 'command -v bash > /dev/null && exec bash; exec sh'];
+/**
+ * Starts the best shell that the session has. With tmux, the shell outlives the connection, and the next one returns to it. tmux has
+ * no keys, no status line and no second screen here, so the user does not notice it, and can run her own.
+ */
+const SHELL = [
+  'sh',
+  '-c',
+  `shell=$(command -v bash || echo sh)
+  set -- "$shell" -c '[ ! -r ~/.profile ] || . ~/.profile; unset TMUX TMUX_PANE; exec "$0"' "$shell"
+  command -v tmux > /dev/null || exec "$@"
+  exec tmux -u -f /dev/null -L "regent-$(echo "$HOME" | cksum | tr -d ' ')" start \\; set -g status off \\; set -g prefix None \\; \\
+    set -s escape-time 0 \\; set -s default-terminal screen-256color \\; set -s terminal-overrides '*:smcup@:rmcup@:indn@' \\; \\
+    new-session -A -s console "$@"`,
+];
 
 /** Loads the terminal in the background, so that it also opens if the node of this page fails later. */
 export function preload(): void {
@@ -39,16 +50,7 @@ export function Terminal({ session, focused }: { session: Session; focused: bool
   }, [focused]);
 
   if (!isRunning) {
-    return (
-      <p class="empty">
-        A terminal needs a running session. This one is {session.state}.{' '}
-        {session.state === 'hibernated' && (
-          <button type="button" onClick={() => wake(session)}>
-            Wake
-          </button>
-        )}
-      </p>
-    );
+    return <p class="empty">A terminal needs a running session. This one is {session.state}.</p>;
   }
   return (
     <section class="terminal" aria-label="Terminal">
@@ -57,7 +59,7 @@ export function Terminal({ session, focused }: { session: Session; focused: bool
         <p role="status">
           {end}{' '}
           <button type="button" onClick={() => setAttempt(attempt + 1)}>
-            Start a new shell
+            Connect again
           </button>
         </p>
       )}
@@ -65,7 +67,7 @@ export function Terminal({ session, focused }: { session: Session; focused: bool
   );
 }
 
-/** Connects a terminal to a new shell. Returns a function that ends both. */
+/** Connects a terminal to the shell. Returns a function that ends the connection. */
 async function connect(session: string, area: HTMLElement, ended: (text: string) => void): Promise<() => void> {
   let xterm: typeof import('./xterm');
   try {
@@ -97,5 +99,7 @@ async function connect(session: string, area: HTMLElement, ended: (text: string)
 
 function describe(status: ExitStatus | null): string {
   if (!status) return 'The connection was lost.';
-  return status.error ?? `The shell ended with exit code ${status.exitCode}.`;
+  return (
+    status.error ?? (status.exitCode ? `The shell ended with exit code ${status.exitCode}.` : 'The shell has ended.')
+  );
 }

@@ -108,6 +108,7 @@ await test('everyday', async (page) => {
     .waitFor();
   await page.locator('.chart', { hasText: 'CPU' }).getByText('of 0.25').waitFor();
   await page.getByRole('region', { name: 'Timeline' }).getByRole('listitem').nth(1).waitFor();
+  await page.getByText('More facts').click();
   await fact('Isolation')
     .getByText(/^(none|sandbox)/)
     .waitFor();
@@ -162,6 +163,7 @@ await test('everyday', async (page) => {
 
   // Restart.
   await tab('Details').click();
+  await page.getByText('More facts').click();
   await fact('Last activity').locator('time').waitFor();
   await button('Restart web').click();
   await page.getByRole('dialog').getByRole('button', { name: 'Restart session' }).click();
@@ -223,10 +225,12 @@ await test('everyday', async (page) => {
   await button('History of drafts').click();
   await page.getByLabel('Name of a new snapshot').fill('monday');
   await button('Take snapshot').click();
+  await button('Browse monday').click();
   await button('Revert monday').click();
   await button('Revert home').click();
   await page.getByText(/^before-revert-/).waitFor();
   await checkAccess(page);
+  await button('Browse monday').click();
   const [archive] = await Promise.all([page.waitForEvent('download'), button('Export monday').click()]);
   assert.equal(archive.suggestedFilename(), 'drafts-monday.tar');
   await button('Copy monday').click();

@@ -62,6 +62,16 @@ await test('homes', async (page) => {
   await button('old/').click();
   const [file] = await Promise.all([page.waitForEvent('download'), button('Download idea.txt').click()]);
   assert.equal(readFileSync(await file.path(), 'utf8'), 'gone\n');
+  await button('Put back idea.txt').click();
+  await page.getByText('idea.txt is back.').waitFor();
+  shell('alice', 'rescue', 'echo newer > ~/old/idea.txt');
+  await button('~/').click();
+  await button('Put back old').click();
+  await page.getByText('back as old.restored.').waitFor();
+  assert.equal(
+    shell('alice', 'rescue', 'cd; cat old/idea.txt old.restored/idea.txt; ls -A old'),
+    'newer\ngone\nidea.txt\n',
+  );
   await checkAccess(page);
   await page.keyboard.press('Escape');
 
@@ -86,9 +96,9 @@ await test('homes', async (page) => {
   await page.goto(`${home}sessions/heir`);
   await running.waitFor();
   process.kill(dev.agents[0].pid, 'SIGKILL');
-  await button(/^Continue from the save of /).click();
+  await button('Continue from the last save').click();
   await checkAccess(page);
   await button('Continue').click();
-  await button(/^Continue from the save of /).waitFor({ state: 'detached' });
+  await button('Continue from the last save').waitFor({ state: 'detached' });
   assert.equal((await must('GET', '/sessions/heir')).state, 'pending');
 });

@@ -151,7 +151,7 @@ await test('operator', async (page) => {
   await heading(page, 'Log in to Regent').waitFor();
   await page.goto(`${home}new#token=${token}`);
   await page
-    .getByRole('link', { name: /^JupyterLab/ })
+    .getByRole('link', { name: /^Workspace/ })
     .locator('img')
     .waitFor();
   await page
