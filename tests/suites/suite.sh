@@ -152,7 +152,6 @@ suite_simulation() {
 
 suite_streams() {
   export REGENT_TEST_AUTOBAHN=$tools/autobahn/conda/bin/python
-  use_tools streams
   run_tests 2 'test(/^suites::streams::/) or test(/^session_(failover::|programs::programs_run)/)'
 }
 
@@ -282,6 +281,11 @@ suite_vm() {
 suite_windows() {
   [ -n "${REGENT_TEST_BINARY-}" ] || build
   tests/suites/windows/run.sh "${REGENT_TEST_BINARY:-target/debug/regent}"
+}
+
+suite_workplace() {
+  [ -n "${REGENT_TEST_BINARY-}" ] || build
+  NODE_PATH=$tools/workplace/node_modules /usr/bin/python3 -Bu tests/suites/workplace/run.py "${REGENT_TEST_BINARY:-target/debug/regent}"
 }
 
 suite_year() {

@@ -14,7 +14,7 @@ install_tools() {
   case $1 in
     tiers)
       from_apt bsdutils bubblewrap busybox-static docker.io e2fsprogs gcc iproute2 iptables jq libc6-dev libfaketime \
-        libnss-wrapper nftables openssh-client openssh-server procps prometheus python3 restic slirp4netns strace systemd util-linux
+        libnss-wrapper nftables openssh-client openssh-server procps prometheus python3 restic slirp4netns strace systemd util-linux xauth
       command -v npm > /dev/null || from_apt nodejs npm
       cargo nextest --version > /dev/null 2>&1 || cargo install cargo-nextest --locked
       ;;
@@ -35,12 +35,12 @@ install_tools() {
     console)
       from_apt chromium postgresql python3 tigervnc-standalone-server xterm
       # The picture of the catalogue must show templates that can run.
-      deploy/templates/install.sh browser code-server desktop jupyterlab notebook shell
+      deploy/templates/install.sh browser shell workspace
       ;;
     desktop)
       from_apt bubblewrap busybox-static curl dnsmasq-base docker.io iproute2 iptables mmdebstrap slirp4netns util-linux
       from_npm playwright-core@1.66 pngjs@7
-      deploy/templates/install.sh browser code-server desktop jupyterlab
+      deploy/templates/install.sh browser workspace
       [[ ${REGENT_TEST_CASES:-kubernetes} != *kubernetes* ]] || install_tools cluster
       ;;
     docker) from_apt busybox-static docker.io gcc iproute2 iptables libc6-dev nftables procps python3 runsc util-linux ;;
@@ -119,14 +119,14 @@ install_tools() {
       install_tools autobahn
       from_apt bubblewrap caddy chromium chromium-driver nginx novnc postgresql slirp4netns tigervnc-standalone-server \
         websockify xterm
-      install deploy/templates/guard-port.sh /usr/local/bin/regent-guard-port
-      from_conda code-server=4.114
-      from_pip 'notebook==7.*'
+      deploy/templates/install.sh workspace
       ;;
     team)
       from_apt bubblewrap ca-certificates chromium dnsmasq-base git iproute2 jq libnss-wrapper libnss3-tools \
         nginx-light openssh-server openssl procps python3-venv rsync slirp4netns sudo systemd util-linux
       from_npm oidc-provider@9.16 playwright-core@1.66
+      # The machines have no network, and install only JupyterLab again.
+      deploy/templates/install.sh workspace
       from_pip pip
       manifest=deploy/templates/locks/jupyterlab.txt once "$tools/wheels" download_wheels cowsay==6.1
       ;;
@@ -141,6 +141,12 @@ install_tools() {
       from_apt gcc-mingw-w64-x86-64-win32 iproute2 python3 util-linux wine wine64
       # Without rustup, name a --sysroot with Rust's library for the target in this variable.
       [ -n "${CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUSTFLAGS-}" ] || rustup target add x86_64-pc-windows-gnu
+      ;;
+    workplace)
+      install_tools machines
+      from_apt dnsmasq-base openssh-client
+      from_npm playwright-core@1.66
+      deploy/templates/install.sh workspace
       ;;
     year)
       from_apt bubblewrap e2fsprogs git iproute2 iptables libfaketime procps python3-matplotlib slirp4netns systemd \
