@@ -49,15 +49,19 @@ const FIRST_USE: &str = r#"
     forwardings() { ssh -G $1 | grep -cE '^(forwardagent yes|remoteforward)' || true; }
     [ $(forwardings s.regent) = 0 -a $(forwardings other) = 2 ]
     [ "$(regent ssh s -- 'echo $OWN')" = hers ]
+    fails 'lower case' ssh s.REGENT true
+    { printf '%s\n' 'Host alias' 'HostName s.regent' 'CanonicalizeHostname yes'; cat once; } > with-alias
+    fails '' ssh -F with-alias alias true
     echo 'ForwardAgent yes' >> .ssh/config
     ssh-agent ssh s.regent 'test -S "$SSH_AUTH_SOCK"'
-    printf '%s\n' 'Host *' 'ForwardX11 yes' >> .ssh/config
+    printf '%s\n' 'Host *' 'RemoteForward /tmp/%h /tmp/agent' >> .ssh/config
     fails 'regent ssh-config --install' ssh s.regent true
     : > .ssh/config
 
     # Newer versions of ssh reject such names only as arguments.
     for host in '$(>injected).regent' "'\$(>injected)'.regent"; do
         fails '' ssh -F config -o "HostName \"$host\"" x
+        fails '' ssh -F config -- "$host"
     done
     [ ! -e injected ]
 

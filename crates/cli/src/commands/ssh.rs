@@ -66,6 +66,8 @@ fn connect(args: &SshArgs, mut global: GlobalOptions) -> anyhow::Result<ExitCode
     let folder = Folder::find()?;
     let key = folder.public_key()?;
     if args.proxy {
+        // `Host * !*.regent` compares the case, and so does not exclude another spelling.
+        ensure!(args.host.ends_with(".regent"), "write `.regent` in lower case");
         if std::env::var_os(CHECKED).is_none() {
             let inherited = forwardings::for_all_hosts()?;
             ensure!(inherited.is_empty(), forwardings::explain(&inherited));

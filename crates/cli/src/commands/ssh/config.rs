@@ -53,7 +53,7 @@ fn block(folder: &Folder) -> anyhow::Result<String> {
     // `Host *` lets the user's following lines apply to all hosts, as they did at the top of the file.
     Ok(format!(
         "{BEGIN}
-Match host \"{hosts}\"
+Match originalhost \"{hosts}\"
   {options}
 Host *.regent
   ProxyCommand false
@@ -67,7 +67,7 @@ pub(super) fn options(folder: &Folder) -> anyhow::Result<Vec<String>> {
     let program = escape(&program()?)?;
     let quote = if cfg!(windows) { '"' } else { '\'' };
     let options: [&str; _] = [
-        &format!("ProxyCommand {quote}{program}{quote} ssh --proxy -- {quote}%h{quote}"),
+        &format!("ProxyCommand {quote}{program}{quote} ssh --proxy -- {quote}%n{quote}"),
         "HostName %h",
         "User regent",
         &format!("IdentityFile \"{}\"", escape(&folder.key())?),

@@ -32,14 +32,14 @@ pub(super) fn for_all_hosts() -> anyhow::Result<Vec<String>> {
 /// Says what is wrong with these forwardings, and what to do.
 pub(super) fn explain(forwardings: &[String]) -> String {
     format!(
-        "`{}` applies to all hosts, and would reach sessions. Run `regent ssh-config --install`. If the setting is in another file \
-         than ~/.ssh/config, add `{EXCLUSION}` to its line `Host`",
+        "`{}` applies to all hosts, and would reach sessions. Run `regent ssh-config --install`. If that does not help, \
+         move the setting below a line `Host * {EXCLUSION}`",
         forwardings.join("`, `")
     )
 }
 
 fn forwardings_of(host: &str) -> anyhow::Result<BTreeSet<String>> {
-    let output = Command::new("ssh").args(["-G", host]).output();
+    let output = Command::new("ssh").args(["-G", "-l", "regent", host]).output();
     let output = output.context("cannot run ssh; install the OpenSSH client")?;
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(
@@ -49,7 +49,8 @@ fn forwardings_of(host: &str) -> anyhow::Result<BTreeSet<String>> {
     );
     let settings = String::from_utf8_lossy(&output.stdout);
     let forwardings = settings.lines().filter(|line| is_forwarding(line));
-    Ok(forwardings.map(str::to_owned).collect())
+    // ssh has expanded `%h`, which would make one setting look like two.
+    Ok(forwardings.map(|line| line.replace(host, "%h")).collect())
 }
 
 /// Puts each forwarding for all hosts into a section that excludes sessions. Returns the new text, and these forwardings.
@@ -60,12 +61,15 @@ pub(super) fn exclude_sessions(settings: &str) -> (String, Vec<&str>) {
     let mut patterns = Some("*".to_owned());
     for line in settings.split('\n') {
         match words_of(line).as_slice() {
-            [keyword, hosts @ ..] if keyword == "host" => {
-                let has = |pattern: &str| hosts.iter().any(|host| host == pattern);
+            [keyword, hosts @ ..] if keyword.eq_ignore_ascii_case("host") => {
+                let has = |pattern: &str| hosts.contains(&pattern);
                 patterns = (has("*") && !has(EXCLUSION)).then(|| hosts.join(" "));
             }
-            [keyword, criteria @ ..] if keyword == "match" => {
-                patterns = (criteria == ["all"]).then(|| "*".to_owned());
+            [keyword, criteria @ ..] if keyword.eq_ignore_ascii_case("match") => {
+                patterns = criteria
+                    .join(" ")
+                    .eq_ignore_ascii_case("all")
+                    .then(|| "*".to_owned());
             }
             _ => {}
         }
@@ -81,18 +85,18 @@ pub(super) fn exclude_sessions(settings: &str) -> (String, Vec<&str>) {
 }
 
 fn is_forwarding(line: &str) -> bool {
-    match words_of(line).as_slice() {
-        [keyword, value, ..] => KEYWORDS.contains(&keyword.as_str()) && value != "no" && value != "false",
+    match *words_of(&line.to_ascii_lowercase()).as_slice() {
+        [keyword, value, ..] => KEYWORDS.contains(&keyword) && value != "no" && value != "false",
         _ => false,
     }
 }
 
-/// Returns the words before a comment, in lower case. ssh also converts host names to that.
-fn words_of(line: &str) -> Vec<String> {
+/// Returns the words before a comment. ssh ignores the case of keywords, but not that of the patterns of `Host`.
+fn words_of(line: &str) -> Vec<&str> {
     let words = line.split([' ', '\t', '\r', '=']).filter(|word| !word.is_empty());
     words
         .take_while(|word| !word.starts_with('#'))
-        .map(|word| word.trim_matches('"').to_ascii_lowercase())
+        .map(|word| word.trim_matches('"'))
         .collect()
 }
 
@@ -108,8 +112,8 @@ mod tests {
                 "Host * !*.regent\nForwardAgent=yes\nHost *\n",
             ),
             (
-                "host * !a # all\n  RemoteForward 1 a:1\n  User b",
-                "host * !a # all\nHost * !a !*.regent\n  RemoteForward 1 a:1\nHost * !a\n  User b",
+                "host * !Prod # all\n  RemoteForward 1 a:1\n  User b",
+                "host * !Prod # all\nHost * !Prod !*.regent\n  RemoteForward 1 a:1\nHost * !Prod\n  User b",
             ),
             (
                 "Match all\nTunnel yes",
