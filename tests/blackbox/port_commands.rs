@@ -69,7 +69,9 @@ pub(crate) async fn start_on_demand(dev: &mut Dev, agent: usize, mut spec: Value
         "it ignores SIGHUP, SIGINT or SIGQUIT"
     );
 
-    shell(dev, "s", "kill -KILL $(cat starts)");
+    // Like `pkill -f`, which also finds the parent of the command.
+    let kill = "kill $(cut -d ' ' -f 4 /proc/$(cat starts)/stat); kill -KILL $(cat starts)";
+    shell(dev, "s", kill);
     eventually("the second start", async || {
         visit_until(dev, "s", "200").await;
         (shell(dev, "s", "grep -c . starts").trim() == "2").then_some(())

@@ -32,7 +32,7 @@ const FIND_MISSING: &str = r#"for program; do command -v "$program" > /dev/null 
 /// Takes `PORT`, `log` and an optional command. Prints `runs` or `ended`, after it has started the command if necessary.
 ///
 /// `&` would make the command ignore SIGINT. So its shell starts in the foreground, and then ends its parent. Afterwards that shell
-/// ends what the command has left in the process group, which could keep the port open.
+/// ends what the command has left in the process group, which could keep the port open. It survives a `pkill -f` for the command.
 const START: &str = r#"export PORT; name="regent-port-$PORT:"
 for file in /proc/[0-9]*/cmdline; do
   line=; read -r line 2> /dev/null < "$file"
@@ -40,7 +40,7 @@ for file in /proc/[0-9]*/cmdline; do
 done
 [ $# != 0 ] || { echo ended; exit; }
 (: >> "$log") 2> /dev/null || log=/dev/null
-run='kill -KILL $PPID; group=$1; shift; "$@"; echo "regent: the command of port $PORT has ended with code $?"; kill -TERM -$group'
+run='kill -KILL $PPID; trap : TERM; group=$1; shift; "$@"; echo "regent: the command of port $PORT has ended with code $?"; kill -TERM -$group'
 (/bin/sh -c "$run" "$name" $$ "$@" < /dev/null >> "$log" 2>&1; :)
 echo runs"#;
 
