@@ -182,8 +182,8 @@ install_environment() {
   # shellcheck disable=SC2016 # A login shell expands the variables.
   echo '[ -z "${WORKSPACE_PATH-}" ] || PATH=$WORKSPACE_PATH' > /etc/profile.d/regent-workspace.sh
 
+  # pip cannot write there, and so installs into ~/.local.
   [ -x /opt/workspace/bin/pip ] || python3 -m venv --system-site-packages /opt/workspace
-  printf '%s\n' '[install]' 'user = true' > /opt/workspace/pip.conf
   # The user's packages come before those of Jupyter, so she can replace each.
   site=$(/opt/workspace/bin/python -I -c 'import site; print(site.getsitepackages()[0])')
   printf '%s\n' 'import site, sys; sys.flags.no_user_site or site.addsitedir(site.getusersitepackages())' \

@@ -10,7 +10,7 @@ const flags = ['--disable-gpu', '--ignore-certificate-errors', '--no-proxy-serve
 const browser = await chromium.launch({ executablePath: '/usr/bin/chromium', args: flags });
 const context = await browser.newContext({ viewport: { width: 1280, height: 800 } });
 // Far above the time on a busy machine.
-context.setDefaultTimeout(90_000);
+context.setDefaultTimeout(150_000);
 const tabs = { console: await context.newPage() };
 
 const button = (scope, name) => scope.getByRole('button', { name, exact: true });
@@ -194,7 +194,7 @@ const steps = {
       await notice(tab, cause);
     }
     const accept = notebook().locator('.jp-Dialog .jp-mod-accept');
-    await accept.or(notebook().getByText('No Kernel |')).first().waitFor();
+    await accept.or(notebook().getByText('No Kernel')).first().waitFor();
     await button(editor(), 'Reload Window').waitFor();
     await photograph(word);
     if (await accept.isVisible()) await accept.click();

@@ -127,6 +127,7 @@ class Day:
 
         self.ssh("""
             pip install -q --no-index /opt/packages/*.whl
+            pip install -q --no-index --target /tmp/elsewhere /opt/packages/*.whl
             npm install -g --offline --no-audit --no-fund /opt/packages/npm-greeting.tgz
             micromamba install -qy --offline /opt/packages/*.tar.bz2""")
         self.browser("compute", "import greeting", "pip")
