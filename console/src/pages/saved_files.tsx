@@ -54,11 +54,13 @@ export function SavedFiles({ home, snapshot }: { home: Home; snapshot: string })
     <>
       <Path folder={folder} home={HOME} open={setFolder} />
       {error ? (
-        <p class="error" role="alert">
+        <p class="error outcome" role="alert">
           {error}
         </p>
       ) : (
-        <p role="status">{progress || summary(listing)}</p>
+        <p class="outcome" role="status">
+          {progress || summary(listing)}
+        </p>
       )}
       <ul class="saved-files">
         {listing?.entries.map(({ name, kind, bytes: size }) => (
