@@ -134,10 +134,9 @@ async fn sessions_of_a_lost_machine_move_or_wait_and_say_so() {
     assert_eq!(moved.agent_id.as_ref(), Some(&spare));
     assert!(moved.reason.contains("with an empty home"), "{}", moved.reason);
     has_starts(&dev, "moves", "2\n").await;
-    assert!(
-        dev.cli_output(&["session", "get", "waits"])
-            .contains("unreachable")
-    );
+    let (_, details, next_action) = dev.cli(&["session", "get", "waits"]);
+    assert!(details.contains("unreachable"), "{details}");
+    assert!(next_action.contains("It waits for its machine"), "{next_action}");
     eventually("the problem", async || {
         let problems = dev.client().cluster().await.ok()?.problems;
         (problems
