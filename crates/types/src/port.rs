@@ -18,8 +18,8 @@ pub struct SessionPort {
     /// Protocol that the program speaks on this port.
     #[serde(deserialize_with = "lenient::or_unknown")]
     pub app_protocol: AppProtocol,
-    /// Label of its button; empty if it has none.
-    #[serde(default)]
+    /// Label of its button; absent if it has none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
     pub display_name: String,
     /// A program that its command requires, and that the session lacked at its last start or wake. Do not offer such a port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
