@@ -55,8 +55,8 @@ async fn wake(dev: &Dev, session: &SessionName, browser: &Browser) {
     .await;
     // An open page does not wake the session. Clients with an API token do, and wait.
     hibernate(&client, session).await;
-    assert_eq!(browser.get(&node, "/headers").await.status, 409);
-    assert_eq!(browser.websocket(&node).await.err(), Some(409));
+    assert_eq!(browser.get(&node, "/headers").await.status, 503);
+    assert_eq!(browser.websocket(&node).await.err(), Some(503));
     let mut port = client.connect_port(session, 0).await.unwrap();
     hibernate(&client, session).await;
     let read = timeout(WAIT_TIMEOUT, port.read_u8()).await;

@@ -146,7 +146,7 @@ async fn sessions_leave_a_lost_machine_without_an_operator() {
     dev.kill_agent(0);
     runs_on(&dev, "person", "dev-2").await;
     assert!(
-        dev.json(&["session", "get", "database"])["reason"]
+        dev.json(&["session", "get", "database"])["next"]
             .to_string()
             .contains("--from-save")
     );

@@ -99,7 +99,7 @@ fn no_other_home_enters_a_locked_template() {
 fn ended_session_does_not_get_back_a_home_that_was_bound() {
     for (template, refusal) in [
         ("second", "belongs to template second"),
-        ("first", "restart with --update"),
+        ("first", "update the session"),
     ] {
         let steps = format!(
             "report a s exited

@@ -77,8 +77,8 @@ async fn hibernation_ends_connections_with_a_reason() {
         let message = next_text(socket).await;
         assert!(message.contains(&reason), "{message}");
     }
-    for client in [&mut copy, &mut request] {
-        let problem = client.problem(409).await;
+    for (client, status) in [(&mut copy, 409), (&mut request, 503)] {
+        let problem = client.problem(status).await;
         assert!(problem.contains(&reason), "{problem}");
     }
     port_program.closed().await;
@@ -103,7 +103,7 @@ async fn open_pages_do_not_wake_a_session() {
             "Sec-Fetch-Mode: cors\r\nAccept: text/html\r\n",
             &format!("{UPGRADE}Accept: text/html\r\n"),
         ] {
-            let problem = site.request("GET /", headers).await.problem(409).await;
+            let problem = site.request("GET /", headers).await.problem(503).await;
             assert!(problem.contains(state), "{headers}: {problem}");
         }
         assert_eq!(site.node.get(&site.path()).await.ok(200)["state"], state);
