@@ -159,14 +159,29 @@ from jupyter_server.services.kernels.connection.channels import ZMQChannelsWebso
 
 
 class Connection(ZMQChannelsWebsocketConnection):
-    """The server ends a silent connection when the tab replaces it, and again at its timeout. That would mute the new one."""
+    """Keeps a silent connection of a tab from muting its successor.
 
-    has_ended = False
+    The kernel only answers the newest connection, but the server would hand the sockets of the silent one to the next. It also counts a
+    connection as ended twice, or although it never began.
+    """
+
+    is_connected = False
+
+    def connect(self):
+        older = [other for other in self._open_sockets if other.session_key == self.session_key]
+        self.is_connected = True
+        connected = super().connect()
+        for other in older:
+            other.websocket_handler.close()
+            other.disconnect()
+        return connected
 
     def disconnect(self):
-        if not self.has_ended:
-            self.has_ended = True
+        if self.is_connected:
+            self.is_connected = False
             super().disconnect()
+        elif self._open_sessions.get(self.session_key) is self.websocket_handler:
+            del self._open_sessions[self.session_key]
 
 
 c.ServerApp.kernel_websocket_connection_class = Connection
