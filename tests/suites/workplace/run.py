@@ -45,7 +45,13 @@ def working_day(network):
             day.destroyed_machine,
         ):
             print(f"   {step.__name__}")
-            step()
+            try:
+                step()
+            except AssertionError:
+                (network.folder / "session.log").write_text(
+                    network.laptop.run(f"regent session logs {SESSION} || true")
+                )
+                raise
 
 
 def set_up(nodes, laptop):
