@@ -46,7 +46,7 @@ export async function until(what, condition, intervalMs = 1000) {
 
 export async function startCluster() {
   await regent('ca --out ca');
-  for (const file of ['admin.token', 'cluster.secret']) writeFileSync(file, randomUUID(), { mode: 0o600 });
+  writeFileSync('admin.token', randomUUID(), { mode: 0o600 });
   const token = readFileSync('admin.token', 'utf8').trim();
   Object.assign(process.env, { REGENT_URL: URLS, REGENT_TOKEN: token, REGENT_CA_FILE: resolve('ca/ca.pem') });
   NODES.forEach(startNode);
@@ -62,7 +62,7 @@ export function startNode(node) {
     `server --node-id ${node} --http 10.0.0.${node}:8000 --peer 10.0.0.${node}:7000 --data data-${node}
     --members ${NODES.map((id) => `${id}=10.0.0.${id}:7000`)} --election-timeout 3s --home-store ${resolve(`store-${node}`)}
     --tls-ca ca/ca.pem --tls-ca-key ca/ca.key --session-domain https://apps.example.org:8000
-    --cluster-secret-file cluster.secret --bootstrap-token-file admin.token`,
+    --bootstrap-token-file admin.token`,
   );
 }
 

@@ -64,7 +64,7 @@ def create_network():
 def start_nodes():
     """Returns the process of each node."""
     regent("ca --out ca")
-    shell("umask 077; openssl rand -hex 16 > admin.token; openssl rand -hex 32 > cluster.secret")
+    shell("umask 077; openssl rand -hex 16 > admin.token")
     token = Path("admin.token").read_text().strip()
     os.environ.update(REGENT_URL=URLS, REGENT_TOKEN=token, REGENT_CA_FILE="ca/ca.pem", NO_PROXY="*", no_proxy="*")
     members = ",".join(f"{node}={address}:7000" for node, address in NODES.items())
@@ -72,7 +72,7 @@ def start_nodes():
     for node, address in NODES.items():
         name = f"node-{node}"
         flags = f"""--node-id {node} --http {address}:8000 --peer {address}:7000 --members {members} --data data-{node}
-            --tls-ca ca/ca.pem --tls-ca-key ca/ca.key --cluster-secret-file cluster.secret --bootstrap-token-file admin.token
+            --tls-ca ca/ca.pem --tls-ca-key ca/ca.key --bootstrap-token-file admin.token
             --session-domain https://apps.example.org --trusted-proxies 10.0.0.10"""
         processes[node] = spawn(name, "nsenter", f"--net=/run/netns/{name}", REGENT, "server", *flags.split())
     return processes
