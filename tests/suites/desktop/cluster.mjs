@@ -46,7 +46,7 @@ export async function until(what, condition, intervalMs = 1000) {
 
 export async function startCluster() {
   await regent('ca --out ca');
-  writeFileSync('admin.token', randomUUID(), { mode: 0o600 });
+  writeFileSync('admin.token', `regent_${randomUUID()}`, { mode: 0o600 });
   const token = readFileSync('admin.token', 'utf8').trim();
   Object.assign(process.env, { REGENT_URL: URLS, REGENT_TOKEN: token, REGENT_CA_FILE: resolve('ca/ca.pem') });
   NODES.forEach(startNode);

@@ -64,7 +64,7 @@ def create_network():
 def start_nodes():
     """Returns the process of each node."""
     regent("ca --out ca")
-    shell("umask 077; openssl rand -hex 16 > admin.token")
+    shell("umask 077; echo regent_$(openssl rand -hex 16) > admin.token")
     token = Path("admin.token").read_text().strip()
     os.environ.update(REGENT_URL=URLS, REGENT_TOKEN=token, REGENT_CA_FILE="ca/ca.pem", NO_PROXY="*", no_proxy="*")
     members = ",".join(f"{node}={address}:7000" for node, address in NODES.items())
