@@ -137,6 +137,8 @@ async fn sessions_of_a_lost_machine_move_or_wait_and_say_so() {
     let (_, details, next_action) = dev.cli(&["session", "get", "waits"]);
     assert!(details.contains("unreachable"), "{details}");
     assert!(next_action.contains("It waits for its machine"), "{next_action}");
+    let (_, _, refusal) = dev.cli(&["session", "exec", "waits", "true"]);
+    assert!(refusal.ends_with(&next_action), "{refusal}");
     eventually("the problem", async || {
         let problems = dev.client().cluster().await.ok()?.problems;
         (problems

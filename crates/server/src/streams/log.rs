@@ -14,7 +14,7 @@ use tokio::io::AsyncReadExt as _;
 use utoipa::IntoParams;
 
 use super::access::admit;
-use super::wake::session_of;
+use super::wake::{open_stream, session_of};
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::ReadProblems;
 use crate::api::query::{Name, Query};
@@ -83,7 +83,7 @@ pub(crate) async fn read(
         start: session.start(),
         target: StreamTarget::Log(log),
     };
-    let stream = app.streams().open(&target).await?;
+    let stream = open_stream(&app, &caller, &target).await?;
     if let Some(slow_reader) = request.extensions().get::<SlowReader>() {
         slow_reader.allow();
     }

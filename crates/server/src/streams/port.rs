@@ -14,7 +14,7 @@ use tracing::Instrument as _;
 
 use super::access::{admit, check_port};
 use super::upgrade::upgrade;
-use super::wake::{IfHibernated, wait_until_running};
+use super::wake::{IfHibernated, open_stream, wait_until_running};
 use super::{REASON_TIMEOUT, spawn};
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::ReadProblems;
@@ -67,7 +67,7 @@ pub(crate) async fn connect(
         start: session.start(),
         target: StreamTarget::Port(main_or_other),
     };
-    let stream = app.streams().open(&target).await?;
+    let stream = open_stream(&app, &caller, &target).await?;
     let serve = async move {
         let Ok(connection) = upgraded.await else { return };
         let mut connection = ByteStream::server(TokioIo::new(connection));

@@ -7,7 +7,7 @@ use regent_types::stream::StreamTarget;
 use tokio::io::{ReadHalf, WriteHalf};
 
 use super::access::admit;
-use super::wake::{IfHibernated, wait_until_running};
+use super::wake::{IfHibernated, open_stream, wait_until_running};
 use crate::api::error::Result;
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
@@ -39,7 +39,7 @@ pub(super) async fn start(
         start: session.start(),
         target,
     };
-    let stream = app.streams().open(&target).await?;
+    let stream = open_stream(app, caller, &target).await?;
     let (output, input) = tokio::io::split(stream);
     Ok(RunningProgram {
         input: FrameWriter::new(input),

@@ -16,6 +16,7 @@ use crate::api::error::{ApiError, Result, find, not_serving};
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::ids;
+use crate::relay::broker::{SessionStream, SessionTarget};
 use crate::relay::reasons::{RECONNECT_TIMEOUT, agent_offline, describe, describe_for_guest, is_open};
 
 /// Maximum time that a client waits for its session. After that it can repeat the request.
@@ -166,6 +167,20 @@ pub(super) async fn wait_until_running(
             return Err(not_serving("this node is stopping; use another node"));
         }
     }
+}
+
+/// Opens a stream to a session. The error has the next action, if there is one.
+pub(super) async fn open_stream(
+    app: &AppState,
+    caller: &AuthenticatedCaller,
+    target: &SessionTarget,
+) -> Result<SessionStream> {
+    app.streams().open(target).await.map_err(|problem| {
+        let state = &app.node().view().state;
+        let session = state.session(&target.session);
+        ApiError::from(problem)
+            .with_next(session.and_then(|session| next_action(app, state, caller, session)))
+    })
 }
 
 /// Returns the error for a session that has ended.
