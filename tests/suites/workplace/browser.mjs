@@ -173,6 +173,7 @@ const steps = {
     const result = notebook().locator('.jp-Notebook .jp-Cell').last().locator('.jp-OutputArea', { hasText: 'x is 42' });
     for (let attempt = 1; !(await result.isVisible()); attempt++) {
       assert(attempt <= 15, 'the kernel does not answer');
+      await notebook().locator('.jp-Notebook .cm-content').last().click();
       await tabs.notebook.keyboard.press('Control+Enter');
       await result.waitFor({ timeout: 10_000 }).catch(() => {});
     }
