@@ -210,6 +210,11 @@ install_environment() {
 
 install_code_server() {
   install_from_conda /opt/code-server code-server
+  # VS Code backs up unsaved text in the browser. code-server has moved that to the home, where a lost machine would take it along.
+  workbench=/opt/code-server/share/code-server/lib/vscode/out/vs/code/browser/workbench/workbench.js
+  in_browser='.with({scheme:"vscode-userdata"}),"Backups",'
+  sed -i "s/\(userRoamingDataHome\),\"Backups\",/\1$in_browser/" $workbench
+  grep -qF "$in_browser" $workbench || fail "cannot move the backups of this version of code-server to the browser"
   # The package's own script needs its Node.js in PATH, and does not pass signals on.
   printf '%s\n' '#!/bin/sh' 'exec /opt/code-server/bin/node /opt/code-server/share/code-server/out/node/entry.js "$@"' > code-server
   install code-server /usr/local/bin/
