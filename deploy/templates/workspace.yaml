@@ -39,8 +39,7 @@ spec:
         sleep infinity &
         wait
       done
-  # Regent has already authenticated the user, and the guard keeps other web pages out. The path of a socket has at most 107 bytes, so it
-  # cannot be in the home. `bash -l` reads the user's ~/.profile. The numbers leave the usual ports to her own servers.
+  # The numbers leave the usual ports to the user's own servers.
   ports:
     - name: jupyterlab
       displayName: JupyterLab
@@ -49,14 +48,25 @@ spec:
       requires: [jupyter-lab]
       command:
         - bash
-        - -lc
-        - |
+        - -c
+        # Prepares a tool, and runs the script in the next argument. The tool must listen at the socket $run/http.
+        - &prepare |
+          # The path of a socket has at most 107 bytes, so it cannot be in the home.
+          run=$(mktemp -d /tmp/tool.XXXXXX) || exit
+          # Regent has already authenticated the user, and the guard keeps other web pages out.
+          regent-guard-port "$PORT" "$run/http" &
+
+          # Take only the variables of ~/.profile. It may start another shell, hang, or replace PATH.
+          timeout --foreground -s KILL 30 bash -lc 'export -p > "$0"' "$run/profile"
+          . "$run/profile" 2> /dev/null || echo "~/.profile did not run to its end; the tool starts without its variables"
+          [[ $PATH = *"$WORKSPACE_PATH"* ]] || PATH=$PATH:$WORKSPACE_PATH
+          unset PORT
           set -e
           cd
-          run=$(mktemp -d /tmp/jupyter.XXXXXX)
-          regent-guard-port "$PORT" "$run/http" &
+          eval "$0"
+        - |
           # Sessions are root if `regent dev` runs as root.
-          exec env -u PORT jupyter-lab --no-browser --allow-root --ServerApp.sock="$run/http" \
+          exec jupyter-lab --no-browser --allow-root --ServerApp.sock="$run/http" \
             --IdentityProvider.token= --ServerApp.allow_remote_access=True
     - name: editor
       displayName: Editor
@@ -65,14 +75,15 @@ spec:
       requires: [code-server]
       command:
         - bash
-        - -lc
+        - -c
+        - *prepare
         - |
-          set -e
-          run=$(mktemp -d /tmp/code-server.XXXXXX)
-          regent-guard-port "$PORT" "$run/http" &
+          # The chat would fill a third of the window, and needs an account elsewhere.
+          settings=.local/share/code-server/User/settings.json
+          [ -e $settings ] || echo '{"chat.disableAIFeatures": true}' | install -D -m 644 /dev/stdin $settings || true
           # By default, the package of conda-forge keeps extensions in its own folder, which all users share.
           # A tab can reconnect for a day, which is longer than a pause lasts.
-          exec env -u PORT code-server --auth none --socket "$run/http" --disable-telemetry --disable-update-check \
+          exec code-server --auth none --socket "$run/http" --disable-telemetry --disable-update-check \
             --disable-workspace-trust --extensions-dir "$HOME/.local/share/code-server/extensions" \
             --reconnection-grace-time 86400 --session-socket "$run/session" "$HOME"
     - name: desktop
@@ -82,13 +93,11 @@ spec:
       requires: [selkies, xfce4-session]
       command:
         - bash
-        - -lc
+        - -c
+        - *prepare
         - |
-          set -e
           # Sockets, caches and defaults stay outside of the home.
-          run=$(mktemp -d /tmp/screen.XXXXXX)
           export XDG_RUNTIME_DIR=$run XDG_CACHE_HOME=$run/cache TMPDIR=$run PULSE_COOKIE=$run/cookie LANG=${LANG:-C.UTF-8}
-          cd
           mkdir -p Downloads
 
           # The tab sets the size, up to that of -screen. At a stop, the screen must outlast the programs that use it.
@@ -100,9 +109,6 @@ spec:
           HOME=$run pulseaudio -n --exit-idle-time=-1 --high-priority=no --realtime=no --log-level=error \
             -L module-native-protocol-unix -L 'module-null-sink sink_name=output rate=48000' &
 
-          # Regent has already authenticated the user, and the guard keeps the pages in the session's own browser out.
-          regent-guard-port "$PORT" "$run/http" &
-          unset PORT
           # The dual mode and the apps would contact other servers.
           # With its sharing, Selkies shows the screen to several tabs at once.
           # Without the streaming mode, a still picture is not encoded. A tab that has missed a change gets it with the next keyframe.

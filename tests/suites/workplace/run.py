@@ -125,7 +125,11 @@ class Day:
         self.browser("start", PASSWORD)
         assert not self.ssh("pgrep -a 'jupyter|node|Xvfb' || true"), "a tool runs before its first visit"
         self.browser("terminal", "git -c safe.directory='*' clone -q /opt/packages/project.bundle project")
+        # Regression: each of these kept the tools from starting.
+        self.ssh("echo 'export PORT=3000 PATH=/usr/bin:/bin EDITOR=ed' > .profile")
         self.browser("openNotebook")
+        self.browser("compute", "!echo editor-$EDITOR", "editor-ed")
+        self.ssh("rm .profile")
         self.browser("compute", "x = 41", "")
         print(
             f"   with JupyterLab and a kernel: {self.laptop.json(f'regent session top {SESSION}')[0]['memoryBytes'] >> 20} MiB"
@@ -145,7 +149,9 @@ class Day:
         settings = ".local/share/code-server/User"
         self.ssh(f"""mkdir -p {settings}; echo '{{"files.autoSave": "off"}}' > {settings}/settings.json""")
         self.ssh("echo over ssh >> project/notes.txt")
+        self.ssh("echo 'exec sh' > .profile")
         self.browser("openEditor", "notes.txt")
+        self.ssh("rm .profile")
         self.browser("editorShows", "over ssh")
         self.write_and_save("morning")
 
