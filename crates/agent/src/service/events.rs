@@ -135,8 +135,9 @@ impl AgentService {
                 tracing::info!(%session, "a process of the session ran out of memory");
                 // The time tells this kill from the previous one. Whole seconds limit the changes of the record.
                 let now = Time(crate::clock::unix_ms() / 1000 * 1000);
-                let reason =
-                    format!("at {now}, the session ran out of memory, and its largest program was ended");
+                let reason = format!(
+                    "at {now}, the session ran out of memory, and its largest program was ended; a larger size gives it more memory"
+                );
                 self.controller.notice(boot_ms(), session, start_id, reason);
             }
             RuntimeEvent::Rescheduled(observed) => {
