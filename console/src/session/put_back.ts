@@ -22,8 +22,8 @@ export async function putBack(session: string, folder: string, name: string, arc
       method: 'PUT',
       body: archive,
     });
-    const dot = name.lastIndexOf('.') > 0 ? name.lastIndexOf('.') : name.length;
-    return await shell(MOVE, staging, name, name.slice(0, dot), name.slice(dot));
+    const [, stem = name, extension = ''] = /^(.+?)((?:\.tar)?\.[^.]*)$/s.exec(name) ?? [];
+    return await shell(MOVE, staging, name, stem, extension);
   } finally {
     await shell('case $1 in */.put-back.??????) rm -rf -- "$1" ;; esac', staging).catch(() => {});
   }
