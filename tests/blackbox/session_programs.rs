@@ -137,6 +137,7 @@ async fn sessions_have_names_and_parameters() {
     create(&dev, &["sleep", "--name", "nightly", "--user", "mal"]);
     let foreign = dev.cli_error(&["session", "create", "sleep", "--name", "nightly"]);
     assert!(foreign.contains("session_exists"), "{foreign}");
+    assert!(foreign.contains("such as admin-nightly"), "{foreign}");
     let shared = dev.cli_output(&["session", "share", "web", "--user", "mal"]);
     assert!(shared.contains("user:mal"), "{shared}");
     let image = api.post("sessions", request(json!({ "image": "other:1" }))).await;

@@ -215,7 +215,7 @@ async fn ssh_enters_containers_or_says_what_they_lack() {
 
 /// Runs a script as admin, with a home directory of its own.
 #[track_caller]
-fn shell(dev: &Dev, script: &str) {
+pub(crate) fn shell(dev: &Dev, script: &str) {
     require_programs(&["bash", "ssh", "/usr/sbin/sshd"]);
     let home = dev.path().join("laptop");
     std::fs::create_dir_all(&home).unwrap();

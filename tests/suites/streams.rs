@@ -7,6 +7,7 @@ mod autobahn;
 mod browser;
 mod copies;
 mod desktop;
+mod lost_clients;
 mod notebook;
 mod profiles;
 mod proxies;

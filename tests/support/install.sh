@@ -116,6 +116,7 @@ install_tools() {
       from_apt curl libfaketime
       ;;
     streams)
+      install_tools tiers
       install_tools autobahn
       from_apt bubblewrap caddy chromium chromium-driver nginx novnc postgresql slirp4netns tigervnc-standalone-server \
         websockify xterm
