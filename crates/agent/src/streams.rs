@@ -46,7 +46,7 @@ const DIRECT_TIMEOUT: Duration = Duration::from_secs(1);
 const UNREACHABLE_RETENTION: Duration = Duration::from_mins(1);
 /// Maximum number of remembered nodes. A cluster has fewer.
 const MAX_UNREACHABLE: usize = 64;
-/// Time before a node stops waiting at which it is told that the command of a port is still starting.
+/// Margin to the node's timeout, in which the agent reports that the command of a port is still starting.
 const ANSWER_MARGIN: Duration = Duration::from_secs(3);
 
 /// Opens the streams of an agent's sessions.

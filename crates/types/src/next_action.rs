@@ -1,10 +1,10 @@
-//! The one thing that a caller should do about a session that does not run. Nodes derive it, and clients only show it.
+//! The next action for a session that does not run. Nodes derive it for each caller, and clients only show it.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{SessionName, lenient};
 
-/// Advice for the caller about a session that does not run, or whose machine is offline.
+/// Advice for the caller about a session that does not run, or has an offline machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]

@@ -523,7 +523,7 @@ pub struct Session {
     /// Program of the session. Only in the response to `GET /sessions/{name}`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program: Option<SessionProgram>,
-    /// What the caller should do if it does not run. Only in the response to `GET /sessions/{name}`, and not for guests.
+    /// Next action for the caller if the session does not run. Only in the response to `GET /sessions/{name}`, and not for guests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<crate::next_action::NextAction>,
 }

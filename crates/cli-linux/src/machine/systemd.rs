@@ -156,10 +156,13 @@ pub(super) fn last_lines(unit: &str, since: SystemTime) -> String {
     lines[lines.len().saturating_sub(JOURNAL_LINES)..].join("\n")
 }
 
-/// Writes the drop-ins of the services that have settings. Stops a service whose drop-in changes.
+/// Writes the drop-ins of the services that have settings. Stops a service if its drop-in changes.
 pub(super) fn adapt(layout: &Layout) -> anyhow::Result<()> {
     for unit in units_of(layout) {
-        let runtime = layout.agent_runtime()?.filter(|_| unit == Unit::Agent);
+        let runtime = match unit {
+            Unit::Agent => layout.agent_runtime()?,
+            Unit::Node => None,
+        };
         write_drop_in(unit, &machine_settings(unit, runtime)?)?;
     }
     Ok(())

@@ -345,7 +345,9 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             }
             output::records(format, &sessions, &COLUMNS, row)?;
             let is_stuck = |session: &&Session| session.agent_offline || session.state == SessionState::Lost;
-            if let Some(stuck) = sessions.iter().find(is_stuck).filter(|_| format == Format::Table) {
+            if format == Format::Table
+                && let Some(stuck) = sessions.iter().find(is_stuck)
+            {
                 output::note(&format!(
                     "`regent session get {}` says what to do next",
                     stuck.name
@@ -360,7 +362,9 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             let session = client.session(&name).await?;
             output::record(format, &session, &COLUMNS, row)?;
             note_kept_files(&session);
-            if let Some(next) = session.next.as_ref().filter(|_| format == Format::Table) {
+            if format == Format::Table
+                && let Some(next) = &session.next
+            {
                 output::note(&next.with_command());
             }
             if let Some(guests) = guests(&session) {

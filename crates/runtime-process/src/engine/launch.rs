@@ -259,11 +259,14 @@ impl Engine {
             .regent_env()
             .into_iter()
             .chain([("HOME", home.to_string_lossy().into_owned())]);
-        let port = port.filter(|_| spec.serves_main_port());
-        let fixed = fixed.chain(port.map(|port| ("PORT", port.to_string())));
         let mut env: BTreeMap<String, String> = defaults.map(|(name, value)| (name.to_owned(), value)).into();
         env.extend(spec.env_in(&home.to_string_lossy()));
         env.extend(fixed.map(|(name, value)| (name.to_owned(), value)));
+        if spec.serves_main_port()
+            && let Some(port) = port
+        {
+            env.insert("PORT".to_owned(), port.to_string());
+        }
         let resolve = |text: &str| text.replace("{regent}", &regent.to_string_lossy());
         let path = if spec.command == "regent" {
             "{regent}"

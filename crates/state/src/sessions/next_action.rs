@@ -84,9 +84,11 @@ impl Advisor<'_> {
     fn without_machine(&self, agent: &Agent) -> (NextRequest, String) {
         let Self { state, session, .. } = self;
         let may_move = is_restored_automatically(state, session) || may_move_without_stop(state, session);
-        let moves_at = agent
-            .host_lost_at()
-            .filter(|_| may_move && !state.replacement_is_paused());
+        let moves_at = if may_move && !state.replacement_is_paused() {
+            agent.host_lost_at()
+        } else {
+            None
+        };
         let mut text = match moves_at {
             Some(at) => format!(
                 "Unless its machine returns by {}, it moves to another one.",
