@@ -33,7 +33,7 @@ async fn commands_of_ports_start_in_a_sandbox() {
 pub(crate) async fn start_on_demand(dev: &mut Dev, agent: usize, mut spec: Value, serve: &str) {
     // The server is a child, which must not outlive the command and keep its port.
     let tool = format!(
-        r#"cd; echo "tool $PORT starts"; echo $$ >> starts; echo page > index.html; grep SigIgn /proc/$$/status > signals
+        r#"cd; echo "tool $PORT starts"; echo $$ >> starts; echo page > index.html; grep SigIgn /proc/self/status > signals
         sleep 1; {serve} & wait"#
     );
     spec["ports"] = json!([

@@ -132,9 +132,7 @@ async function killNode(tab) {
 
 async function drain(tab) {
   const { agentId } = await session('browser');
-  const move = () =>
-    Promise.all([tab.locator('#notice').waitFor(), regent(`agent drain ${agentId} --deadline 1s --wait`)]);
-  await restarts(tab, move);
+  await restarts(tab, () => regent(`agent drain ${agentId} --deadline 1s --wait`).then(() => dismissNews(tab)));
   assert.notEqual((await session('browser')).agentId, agentId);
   await regent(`agent uncordon ${agentId}`);
 }
@@ -143,7 +141,7 @@ async function loseAgent(tab) {
   const { agentId } = await session('browser');
   // This save contains the lock of a running Chromium.
   await regent('home snapshot browser running');
-  await restarts(tab, () => Promise.all([tab.locator('#notice').waitFor(), loseMachine(agentId)]));
+  await restarts(tab, () => loseMachine(agentId).then(() => dismissNews(tab)));
   assert.notEqual((await session('browser')).agentId, agentId);
 }
 
@@ -157,6 +155,11 @@ async function stop(tab) {
     /Normal|SessionEnded/,
   );
   assert.equal(await inside('reader', 'ls -A -I .config -I .local -I ".bash*" -I .profile'), 'Downloads');
+}
+
+async function dismissNews(tab) {
+  const news = tab.locator('#notice', { hasText: 'The programs of this session have ended' });
+  await news.getByRole('button', { name: 'Dismiss' }).click();
 }
 
 async function restarts(tab, fault) {
