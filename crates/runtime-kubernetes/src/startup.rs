@@ -116,10 +116,10 @@ impl Backend {
         };
         let record = &workload.record;
         let fields = match workload.current_pod() {
-            // The scheduler only says that the claim is not bound.
+            // The scheduler only says that the claim is not bound. The pod has the same name as the claim.
             Some(pod) if pod.node.is_none() => {
                 format!(
-                    "involvedObject.name={},type=Warning",
+                    "involvedObject.kind=PersistentVolumeClaim,involvedObject.name={},type=Warning",
                     self.scope()?.home(record.notes.home)
                 )
             }
