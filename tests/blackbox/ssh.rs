@@ -56,6 +56,8 @@ const FIRST_USE: &str = r#"
     ssh-agent ssh s.regent 'test -S "$SSH_AUTH_SOCK"'
     printf '%s\n' 'Host *' 'RemoteForward /tmp/%h /tmp/agent' >> .ssh/config
     fails 'regent ssh-config --install' ssh s.regent true
+    { cat config; printf '%s\n' 'Host s* *.corp' 'ForwardAgent yes'; } > .ssh/config
+    fails 'is set for other hosts' ssh s.regent true
     : > .ssh/config
 
     # Newer versions of ssh reject such names only as arguments.

@@ -69,7 +69,7 @@ fn connect(args: &SshArgs, mut global: GlobalOptions) -> anyhow::Result<ExitCode
         // `Host * !*.regent` compares the case, and so does not exclude another spelling.
         ensure!(args.host.ends_with(".regent"), "write `.regent` in lower case");
         if std::env::var_os(CHECKED).is_none() {
-            let inherited = forwardings::for_all_hosts()?;
+            let inherited = forwardings::inherited_by(&session)?;
             ensure!(inherited.is_empty(), forwardings::explain(&inherited));
         }
         let command = [script(), vec![key]].concat();
@@ -78,7 +78,7 @@ fn connect(args: &SshArgs, mut global: GlobalOptions) -> anyhow::Result<ExitCode
 
     let mut ssh = Command::new("ssh");
     ssh.env(CHECKED, "1");
-    let inherited = forwardings::for_all_hosts()?;
+    let inherited = forwardings::inherited_by(&session)?;
     if !inherited.is_empty() {
         let why = forwardings::explain(&inherited);
         output::note(&format!("connecting without your settings, because {why}"));

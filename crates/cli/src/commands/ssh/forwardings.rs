@@ -1,12 +1,13 @@
 //! Keeps the forwardings that a user has set for all hosts away from sessions, which could use her agent, screen and ports.
 //!
 //! A setting at the top of her file would also override those for a named session, and none cancels a single `RemoteForward`. So
-//! [`exclude_sessions`] narrows her lines, and each connection checks [`for_all_hosts`] for those that came later or from another file.
+//! [`exclude_sessions`] narrows her lines, and each connection checks [`inherited_by`] for the rest, such as `Host anna-*`.
 
 use std::collections::BTreeSet;
 use std::process::Command;
 
 use anyhow::{Context as _, ensure};
+use regent_types::SessionName;
 
 /// Keywords, in the lower case in which `ssh -G` prints them.
 const KEYWORDS: [&str; 6] = [
@@ -19,21 +20,22 @@ const KEYWORDS: [&str; 6] = [
 ];
 const EXCLUSION: &str = "!*.regent";
 
-/// Returns the forwardings that apply both to a session and to another host, although no setting names either.
-pub(super) fn for_all_hosts() -> anyhow::Result<Vec<String>> {
-    let of_session = forwardings_of("any--session.regent")?;
+/// Returns the forwardings that reach a session through a pattern that also fits other hosts.
+pub(super) fn inherited_by(session: &SessionName) -> anyhow::Result<Vec<String>> {
+    // No setting names these hosts, but wildcards fit them like the session.
+    let of_session = forwardings_of(&format!("{session}.any--context.regent"))?;
     if of_session.is_empty() {
         return Ok(Vec::new());
     }
-    let of_other = forwardings_of("any-host.invalid")?;
+    let of_other = forwardings_of(&format!("{session}.any--context.invalid"))?;
     Ok(of_session.intersection(&of_other).cloned().collect())
 }
 
 /// Says what is wrong with these forwardings, and what to do.
 pub(super) fn explain(forwardings: &[String]) -> String {
     format!(
-        "`{}` applies to all hosts, and would reach sessions. Run `regent ssh-config --install`. If that does not help, \
-         move the setting below a line `Host * {EXCLUSION}`",
+        "`{}` is set for other hosts, and would reach this session. Add `{EXCLUSION}` to its line `Host`. \
+         For `Host *` in your main file, `regent ssh-config --install` does that",
         forwardings.join("`, `")
     )
 }
