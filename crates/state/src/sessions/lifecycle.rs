@@ -141,7 +141,7 @@ fn restoring(txn: &mut Txn<'_>, mut session: Session, agent: AgentId, cause: Sta
     };
     let mut moved = format!("moved to agent {agent} with its home");
     if saves.is_some_and(|saves| !saves.profile.rules.exclude.is_empty()) {
-        moved.push_str(", except the files of `saveExclude`");
+        moved.push_str(", except the files that its template does not save");
     }
     let (kind, reason) = match cause {
         StartCause::Created(note) => (EventKind::SessionCreated, note.to_owned()),
