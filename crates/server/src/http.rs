@@ -181,8 +181,8 @@ pub(crate) fn view_in_event(record: &AnyRecord, state: &State) -> Value {
         AnyRecord::Session(record) => json!(session_view::view(record, None)),
         AnyRecord::Home(record) => json!(homes::view(record)),
         AnyRecord::Saves(record) => json!(save_status::view(record, None)),
-        // It has no events.
-        AnyRecord::Repository(_) => Value::Null,
+        // They have no events.
+        AnyRecord::Repository(_) | AnyRecord::Origin(_) => Value::Null,
         AnyRecord::Agent(record) => without(
             "drain",
             without("activeSessions", json!(agents::view(record, state))),

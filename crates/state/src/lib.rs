@@ -73,6 +73,7 @@ pub mod record {
     pub use crate::members::record::*;
     pub use crate::providers::record::*;
     pub use crate::sessions::options::*;
+    pub use crate::sessions::origins::record::*;
     pub use crate::sessions::record::*;
     pub use crate::sessions::tags::Tags;
     pub use crate::templates::record::*;

@@ -127,6 +127,8 @@ pub const MAX_SESSION_BYTES_EACH: u64 = 8 << 20;
 pub const SESSION_BYTES_PER_QUOTA: u64 = 8 << 10;
 /// Maximum number of ended sessions that are deleted for one limit in one operation, which bounds the time to apply it.
 pub const MAX_EVICTED: usize = 1_000;
+/// Maximum number of session names that are reserved for one user, because browsers have opened them.
+pub const MAX_ORIGINS_EACH: usize = 2_000;
 /// Maximum number of records of homes. Only requests are rejected at this limit; a home that is left behind always gets one.
 pub const MAX_HOMES: usize = 1_000_000;
 /// Maximum number of persistent homes per user.

@@ -322,7 +322,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
                     Some(home) => same_as(P::ReadHome(home)),
                     None => operator(false, "watch saves of other users"),
                 },
-                AnyRecord::Repository(_) => same_as(P::ActAsCluster),
+                AnyRecord::Repository(_) | AnyRecord::Origin(_) => same_as(P::ActAsCluster),
                 AnyRecord::Agent(agent) => same_as(P::ReadAgent(&agent.id)),
                 AnyRecord::Command(command) => same_as(P::ReadCommand(command)),
                 AnyRecord::Lease(lease) => same_as(P::ListLeases(&lease.owner)),

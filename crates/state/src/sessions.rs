@@ -19,6 +19,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod loss_policy;
 mod next_action;
 pub(crate) mod options;
+pub(crate) mod origins;
 pub(crate) mod overdue;
 pub(crate) mod placement;
 mod quota;

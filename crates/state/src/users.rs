@@ -80,6 +80,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &UserName) -> Applied {
     }
     audience::bind(txn, &user);
     sessions::homes::orphan(txn, &user);
+    sessions::origins::release_all(txn, user.id);
     leases::remove_owner(txn, &Principal::User(name.clone()), why);
     tokens::revoke_all(txn, &Subject::User(name.clone()), |_| true);
     tokens::revoke_join_tokens_of(txn, name);

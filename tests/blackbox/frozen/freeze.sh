@@ -76,7 +76,7 @@ node 1 data --members "1=$host:7001" --cluster-secret-file secret --home-store s
 first=$!
 await users .total
 "$regent" cluster add 2>/dev/null >./join
-node 2 second --join "$REGENT_URL" --join-token-file join
+node 2 second --join "$REGENT_URL" --join-token-file join --session-domain localhost
 second=$!
 await cluster '[.members[] | select(.voter)] | length == 2'
 
@@ -139,6 +139,9 @@ session running 'template: "full", env: {B: "c"}, tags: ["one", "two"], maxSessi
     placement: {platform: "process", region: "eu", labels: {disk: "fast"}}' '.state == "running"'
 write POST sessions/running/share '{"user": "bob"}'
 write POST sessions/running/share '{"group": "staff"}'
+# A browser reserves the name of a session.
+link=$(REGENT_URL=http://$host:8002 api POST sessions/running/open '{}' | jq -r .url)
+curl -sS --fail --noproxy '*' --connect-to "::$host:8002" "$link"
 session hibernated 'tags: ["kept"]' '.state == "running"'
 write PUT sessions/hibernated/hibernate
 await sessions/hibernated '.state == "hibernated"'

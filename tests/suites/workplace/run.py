@@ -43,6 +43,7 @@ def working_day(network):
             day.night,
             day.drain,
             day.destroyed_machine,
+            day.evening,
         ):
             print(f"   {step.__name__}")
             try:
@@ -263,6 +264,13 @@ class Day:
         self.ends("outage", event, "save")
         self.ssh("grep -q unlucky project/notes.txt; grep -q unlucky Untitled.ipynb")
         self.assert_packages()
+
+    def evening(self):
+        """Regression: a colleague took the name, and with it the data that her browser had stored."""
+        node = self.host()
+        self.laptop.run(f"regent session delete {SESSION} --wait")
+        node.fails(f"regent session create workspace --name {SESSION}", "belongs to another user")
+        self.laptop.run(f"regent session create workspace --name {SESSION}")
 
 
 cases.main(working_day)

@@ -3,6 +3,7 @@
 use regent_types::SessionName;
 use serde::{Deserialize, Serialize};
 
+use super::origins;
 use crate::limits::cut;
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
@@ -51,7 +52,9 @@ impl SessionAccess {
 pub(crate) fn record(txn: &mut Txn<'_>, name: &SessionName, access: &SessionAccess) -> Applied {
     let session = txn.state().require::<Session>(name)?.clone();
     txn.authorize(access.permission(&session))?;
-    if *access != SessionAccess::Link {
+    if *access == SessionAccess::Link {
+        origins::reserve(txn, &session)?;
+    } else {
         let reason = cut(access.describe().to_owned());
         txn.emit(EventKind::SessionAccessed, AnyRecord::Session(session), &reason);
     }

@@ -67,6 +67,15 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         Some(_) => return Err(Rejection::NameTaken(name)),
         None => None,
     };
+    if state
+        .origin(&name)
+        .is_some_and(|origin| origin.user_id != user.id)
+    {
+        return Err(Rejection::AlreadyExists {
+            noun: RecordKind::Session,
+            name: name.to_string(),
+        });
+    }
 
     let manifest = manifest_for(op, template)?;
     state.require_absent::<Command>(&op.command)?;

@@ -19,8 +19,8 @@ use regent_types::{
 
 use self::load::Load;
 use crate::record::{
-    Agent, ApiToken, Candidate, Command, CommandState, Home, Lease, Saves, Session, SessionTimer, Subject,
-    Timestamp,
+    Agent, ApiToken, Candidate, Command, CommandState, Home, Lease, Origin, OriginPosition, Saves, Session,
+    SessionTimer, Subject, Timestamp,
 };
 
 /// A rule that becomes due at some time, and its record. `crate::timers` returns the operation for each.
@@ -72,6 +72,7 @@ pub(crate) struct Indexes {
     pub(crate) session_bytes: u64,
     /// Like `session_bytes`, per user.
     pub(crate) session_bytes_of_user: OrdMap<UserId, u64>,
+    pub(crate) origins_of_user: OrdMap<UserId, OrdSet<OriginPosition>>,
     /// Open commands.
     pub(crate) queue: OrdMap<AgentId, OrdMap<QueuePosition, CommandId>>,
     /// Open commands by line and position. One map for all lines, because a map of its own takes 600 bytes.
@@ -154,6 +155,18 @@ impl Indexes {
         if let Some(Lease { name, .. }) = new.or(old) {
             let owner = |lease: Option<&Lease>| lease.map(|lease| lease.owner.clone());
             change_in_map(&mut self.leases_of, owner(old), owner(new), name);
+        }
+    }
+
+    pub(super) fn change_origin(&mut self, old: Option<&Origin>, new: Option<&Origin>) {
+        if let Some(old) = old {
+            drop_from_set(&mut self.origins_of_user, &old.user_id, &old.position());
+        }
+        if let Some(new) = new {
+            self.origins_of_user
+                .entry(new.user_id)
+                .or_default()
+                .insert(new.position());
         }
     }
 

@@ -188,6 +188,7 @@ tables! {
     Home(record::Home) in homes, home: "home", HomeNotFound, Indexes::change_home;
     Saves(record::Saves) in all_saves, saves: "snapshot", SnapshotNotFound, Indexes::change_saves;
     Repository(record::Repository) in repositories, repository: "repository", Internal;
+    Origin(record::Origin) in origins, origin: "reserved session name", Internal, Indexes::change_origin;
 }
 
 /// Declares the kinds of events. Each line is `Kind = "name" [removal],`.

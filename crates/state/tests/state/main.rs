@@ -11,6 +11,7 @@ mod limits;
 mod logins;
 mod names;
 mod next_action;
+mod origins;
 mod properties;
 mod reservations;
 mod restore;

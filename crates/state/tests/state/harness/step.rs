@@ -1085,7 +1085,11 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
         "access" => {
             let op = Operation::AccessSession {
                 name: session(step.arg(0)),
-                access: regent_state::operation::SessionAccess::Program(step.text("purpose", "exec")),
+                access: if step.flag("link") {
+                    regent_state::operation::SessionAccess::Link
+                } else {
+                    regent_state::operation::SessionAccess::Program(step.text("purpose", "exec"))
+                },
             };
             (op, false)
         }
