@@ -207,12 +207,9 @@ const steps = {
 
   async newKernel() {
     await tabs.notebook.reload();
-    await answerUntil(
-      button(notebook(), 'Select Kernel'),
-      notebook()
-        .getByText(/^Python 3.* \| Idle$/)
-        .waitFor(),
-    );
+    // The status bar names the kernel only while the notebook has the focus.
+    const isIdle = notebook().locator('.jp-Notebook-ExecutionIndicator[data-status=idle]').waitFor();
+    await answerUntil(button(notebook(), 'Select Kernel'), isIdle);
   },
 };
 
