@@ -8,7 +8,6 @@ drain  The time in which no copy of a program runs, beside Nomad's `ephemeral_di
 load   Writes to the cluster and the memory of its nodes during ten first saves. The store is on the disk of the logs.
 idle   Log entries and processor time of 100 idle sessions.
 pause  The longest pause of SQLite during 20 saves, beside 30,000 other files.
-crowd  Saves of a small home while another user's million files are saved.
 speed  First save into two stores, restore, and one file of 1 GB in 30,000 files, beside restic.
 change Time, traffic and memory for the save of one changed file among 500,000, beside restic.
 rescue Bytes that the rescue of one changed file adds to the store, for a home of 200 MB.
@@ -211,25 +210,6 @@ def pause(system, listener, _):
         pauses.append(float(connection.recv(100)))
     exact = sum(one["exact"] for one in cluster.api("GET", "homes/bank")["snapshots"])
     print(f"{exact} of 20 saves are exact; median pause {statistics.median(pauses):.2f} s, longest {max(pauses):.2f} s")
-
-
-def crowd(system, listener, _):
-    cluster, connections, times = system.cluster, [], []
-    cluster.api("POST", "users", OTHER_USER)
-    for name, user, files in [("small", "admin", 100), ("large", "other", 10**6)]:
-        apply(cluster, command=command(files, 0), save=False)
-        cluster.create(name, "bench", "bench", home=name, user=user)
-        connections.append(accept(listener, False))
-    apply(cluster, command=command(100, 0))
-    began, home = time.monotonic(), cluster.api("POST", "homes/large/save?user=other")
-    while not home["savedAt"]:
-        assert not home["saveError"] and time.monotonic() < began + TIMEOUT, home
-        times.append(save(cluster, "small"))
-        time.sleep(2)
-        home = cluster.api("GET", "homes/large?user=other")
-    print(
-        f"a million files: {time.monotonic() - began:.0f} s; {len(times)} other saves meanwhile, the slowest {max(times):.1f} s"
-    )
 
 
 def fill_home(cluster, listener, files, size):
@@ -466,7 +446,7 @@ def advance_clock(cluster, seconds_ahead):
 
 
 def main():
-    cases = {case.__name__: case for case in [drain, load, idle, pause, crowd, speed, change, rescue, growth]}
+    cases = {case.__name__: case for case in [drain, load, idle, pause, speed, change, rescue, growth]}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("case", choices=cases)

@@ -6,7 +6,7 @@ use std::fmt::Debug;
 use std::str::FromStr;
 
 use regent_state::operation::{
-    AgentConnected, CommandReport, CreateSession, CreateToken, InitCluster, OutcomeDetails, RegisterAgent,
+    AgentConnected, CommandReport, CreateSession, CreateToken, OutcomeDetails, RegisterAgent,
 };
 use regent_state::record::{
     Capabilities, Capacity, Choices, Labels, Subject, Tags, TemplateKind, WaiterLocation,
@@ -38,18 +38,6 @@ impl Builder {
     pub fn on(state: State) -> Self {
         let now = state.log_time();
         Self { state, now }
-    }
-
-    /// Initializes a cluster with the user `admin`.
-    pub fn new_cluster() -> Self {
-        let mut builder = Self::on(State::new());
-        builder.apply(Operation::InitCluster(InitCluster {
-            cluster_id: name("0123456789abcdef"),
-            admin: name("admin"),
-            password_hash: None,
-            token: Some((name("root"), [7; 32])),
-        }));
-        builder
     }
 
     /// Registers an agent without limits, and connects it.
