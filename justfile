@@ -77,15 +77,20 @@ bench-cloud *ARGS:
     cargo build --release --locked --manifest-path benches/load/Cargo.toml
     etcd=$(benches/install.sh etcd) && PATH="$etcd:$PATH" benches/cloud.py {{ARGS}}
 
+# Compare the command log with a work queue of NATS JetStream.
+bench-nats *ARGS:
+    nats=$(benches/install.sh nats) && PATH="$nats:$PATH" \
+        cargo run --release --locked --manifest-path benches/load/Cargo.toml -- --commands {{ARGS}}
+
 # Compare Nomad and Regent on this machine: starts, memory, restarts and a lost machine; needs root and busybox-static.
 bench-nomad *ARGS:
     cargo build --release --locked
     nomad=$(benches/install.sh nomad) && benches/nomad.py --regent target/release/regent --nomad "$nomad/nomad" {{ARGS}}
 
-# Draw the chart of the README from the last results of bench-etcd, bench-cloud and bench-nomad.
+# Draw the chart of the README from the last results of bench-etcd, bench-cloud, bench-nats and bench-nomad.
 bench-chart:
     benches/chart.py --etcd benches/load/target/report/bench.json benches/load/target/report/cloud-*/bench.json \
-        --nomad target/nomad.json > target/bench.svg
+        --nats benches/load/target/report/commands.json --nomad target/nomad.json > target/bench.svg
     mv target/bench.svg docs/images/bench.svg
 
 # Compare the time to elect a leader with etcd's, on slow disks and networks; needs strace.
@@ -107,10 +112,6 @@ bench-queue:
 bench-counts:
     cargo build --release --locked
     benches/counts.py --regent target/release/regent
-
-# Measure the memory that a node needs for each session.
-bench-memory:
-    cargo run --release --locked -p regent-states --bin memory --features jemalloc
 
 # Measure the longest wait of a write while an agent with 5,000 sessions and aged homes is lost.
 bench-lost-agent:

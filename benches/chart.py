@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Prints an SVG chart of the ratios between Regent and its peers, from the JSON results of the benchmarks.
 
-    benches/chart.py --etcd benches/load/target/report/{.,cloud-*}/bench.json --nomad target/nomad.json > docs/images/bench.svg
+    benches/chart.py --etcd benches/load/target/report/{.,cloud-*}/bench.json --nomad target/nomad.json \
+        --nats benches/load/target/report/commands.json > docs/images/bench.svg
 
 The rows are fixed, so that a bad result cannot drop out: a missing one is an error.
 """
@@ -33,6 +34,13 @@ ETCD = [
     ("memory, 100,000 records", "memory-100000-records", "member_mb", " MB"),
     ("restart of a follower", "restart-of-a-follower-100000-records", "ready", " ms"),
     ("restart of all three nodes", "restart-of-all-three-100000-records", "ready", " ms"),
+]
+# Title, row of `just bench-nats`, and unit.
+NATS = [
+    ("command to result, median", "1 to 1, p50 ms", " ms"),
+    ("commands, 64 workers", "64 to 64, rate/s", "/s"),
+    ("commands, 1 worker, in order", "64 to 1, rate/s", "/s"),
+    ("pause, leader killed", "leader killed, stall ms", " ms"),
 ]
 # Title, row of benches/nomad.py, and unit. The default restart delay is left out, because it says nothing about speed.
 NOMAD = [
@@ -66,6 +74,12 @@ def etcd_rows(reports):
             medians.append(statistics.median(m["values"][metric] for m in rounds))
         peer, regent = medians
         yield title, peer, regent, unit, regent / peer if metric == "rate" else peer / regent
+
+
+def nats_rows(samples):
+    for title, row, unit in NATS:
+        peer, regent = (statistics.median(samples[row][system]) for system in ("NATS", "Regent"))
+        yield title, peer, regent, unit, regent / peer if unit == "/s" else peer / regent
 
 
 def nomad_rows(report):
@@ -119,11 +133,13 @@ def main():
         "--etcd", type=Path, nargs="+", required=True, metavar="FILE", help="Results of bench-etcd and bench-cloud"
     )
     parser.add_argument("--nomad", type=Path, required=True, metavar="FILE", help="Results of `just bench-nomad`")
+    parser.add_argument("--nats", type=Path, required=True, metavar="FILE", help="Results of `just bench-nats`")
     args = parser.parse_args()
-    *etcd, nomad = (json.loads(file.read_text()) for file in [*args.etcd, args.nomad])
+    *etcd, nats, nomad = (json.loads(file.read_text()) for file in [*args.etcd, args.nats, args.nomad])
     rows = list(etcd_rows(etcd))
     groups = {
         f"etcd {dict(etcd[0]['versions'])['etcd']}": rows,
+        "NATS JetStream": list(nats_rows(nats)),
         f"Nomad {nomad['versions']['Nomad']}": list(nomad_rows(nomad)),
     }
     print(*draw(groups), sep="\n")

@@ -3,6 +3,7 @@
 # Needs no root, and changes nothing else on the machine.
 #
 #   benches/install.sh etcd     from Debian's unstable suite, through the Debian mirror that this machine uses
+#   benches/install.sh nats     the same
 #   benches/install.sh nomad    from conda-forge, through micromamba
 #   benches/install.sh restic   the same
 #
@@ -12,24 +13,27 @@ cd "$(dirname "$0")/.."
 
 die() { echo "$*" >&2; exit 1; }
 
+# from_debian PACKAGE
 # The suite has only its latest version, so this cannot name one. The results of the benchmarks do.
-install_etcd() {
+from_debian() {
   local mirror
-  command -v apt-get > /dev/null || die "apt-get is missing; copy etcd 3.5 to $root/bin/etcd"
+  command -v apt-get > /dev/null || die "apt-get is missing; copy $program to $root/bin"
   # shellcheck disable=SC2016 # apt replaces the variable.
   mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
-  [ -n "$mirror" ] || die "apt knows no Debian mirror; run apt-get update, or copy etcd 3.5 to $root/bin/etcd"
+  [ -n "$mirror" ] || die "apt knows no Debian mirror; run apt-get update, or copy $program to $root/bin"
   mkdir -p "$work/lists/partial" "$work/package/bin"
   echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror sid main" > "$work/sources.list"
   local apt=(apt-get -qq -o Dir::Etc::sourcelist="$work/sources.list" -o Dir::Etc::sourceparts=- -o Dir::Cache="$work"
     -o Dir::State::lists="$work/lists" -o Acquire::Languages=none)
   "${apt[@]}" --error-on=any update
-  (cd "$work" && "${apt[@]}" download etcd-server/sid && dpkg -x etcd-server_*.deb files)
-  mv "$work/files/usr/bin/etcd" "$work/package/bin"
-  "$work/package/bin/etcd" --version
+  (cd "$work" && "${apt[@]}" download "$1/sid" && dpkg -x "$1"_*.deb files)
+  mv "$work"/files/usr/*bin/"$program" "$work/package/bin"
+  "$work/package/bin/$program" --version
   mv "$work/package" "$root"
 }
 
+install_etcd() { from_debian etcd-server; }
+install_nats() { from_debian nats-server; }
 install_nomad() { from_conda nomad 1.11.3; }
 install_restic() { from_conda restic 0.18.1; }
 
@@ -40,10 +44,12 @@ from_conda() {
 }
 
 case ${1-} in
-  etcd | nomad | restic) root=$PWD/target/peers/$1 ;;
-  *) die "usage: benches/install.sh etcd|nomad|restic" ;;
+  etcd | nomad | restic) program=$1 ;;
+  nats) program=nats-server ;;
+  *) die "usage: benches/install.sh etcd|nats|nomad|restic" ;;
 esac
-if [ ! -x "$root/bin/$1" ]; then
+root=$PWD/target/peers/$1
+if [ ! -x "$root/bin/$program" ]; then
   work=$root.downloads
   trap 'rm -rf "$work"' EXIT
   rm -rf "$root" "$work"

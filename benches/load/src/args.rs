@@ -35,6 +35,9 @@ pub(crate) struct Args {
     /// transfer, memory, restart, growth, process-sessions, starts, streams, folder
     #[arg(long, value_delimiter = ',', value_name = "WORK")]
     pub(crate) only: Vec<String>,
+    /// Compare the command log with a work queue of NATS instead
+    #[arg(long, conflicts_with_all = ["only", "system", "disks"])]
+    pub(crate) commands: bool,
     /// Measure only this system
     #[arg(long, value_enum)]
     pub(crate) system: Option<System>,

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use serde::{Serialize, Serializer};
 
-use crate::cluster::Cluster;
 use crate::machine;
 use crate::measure::{Latencies, Metric, Values};
 use crate::pace::Timer;
@@ -18,7 +17,7 @@ use crate::process::Usage;
 
 /// Delay after a failed request. A stopped member refuses connections immediately, and without a delay clients
 /// would retry in a busy loop.
-const FAILURE_DELAY: Duration = Duration::from_millis(10);
+pub(crate) const FAILURE_DELAY: Duration = Duration::from_millis(10);
 
 /// A client that sends one request at a time.
 pub(crate) trait Client: Send + 'static {
@@ -98,9 +97,9 @@ impl LoadResult {
     }
 }
 
-/// Runs the clients. `kinds` is the number of different kinds of requests.
+/// Runs the clients against the members with these `pids`. `kinds` is the number of different kinds of requests.
 pub(crate) async fn run_clients<C: Client>(
-    cluster: &Cluster,
+    pids: &[u32],
     clients: Vec<C>,
     kinds: usize,
     plan: Plan,
@@ -135,7 +134,7 @@ pub(crate) async fn run_clients<C: Client>(
         };
         tasks.push(tokio::spawn(driven.run(pace)));
     }
-    let used = measure_usage(cluster, begin, end).await?;
+    let used = measure_usage(pids, begin, end).await?;
     let mut seen = LoadResult {
         start,
         begin,
@@ -162,15 +161,10 @@ pub(crate) async fn run_clients<C: Client>(
 }
 
 /// Measures the resource usage of the members and the generator from `begin` to `end`.
-pub(crate) async fn measure_usage(
-    cluster: &Cluster,
-    begin: Instant,
-    end: Instant,
-) -> anyhow::Result<ResourceUse> {
-    let pids = cluster.pids();
+pub(crate) async fn measure_usage(pids: &[u32], begin: Instant, end: Instant) -> anyhow::Result<ResourceUse> {
     let own = std::process::id();
     tokio::time::sleep_until(begin.into()).await;
-    let sample = || anyhow::Ok((machine::busy(), Usage::of_all(&pids), Usage::of(own)?));
+    let sample = || anyhow::Ok((machine::busy(), Usage::of_all(pids), Usage::of(own)?));
     let (since, before) = (Instant::now(), sample()?);
     tokio::time::sleep_until(end.into()).await;
     let (elapsed, after) = (since.elapsed().as_secs_f64(), sample()?);

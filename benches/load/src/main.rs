@@ -2,11 +2,12 @@
 //!
 //! This file controls the order of the measurements. [`cluster`] starts and stops three members of each system,
 //! [`workloads`] contains the workloads, [`load`] runs the clients, [`measure`] defines values and goals, and
-//! [`report`] presents the results.
+//! [`report`] presents the results. [`commands`] is a separate comparison with NATS.
 
 mod args;
 mod cloud;
 mod cluster;
+mod commands;
 mod disk;
 mod export;
 mod grpc;
@@ -83,7 +84,6 @@ async fn run(args: &Args) -> anyhow::Result<ExitCode> {
             "--only: there is no work {only:?}"
         );
     }
-    let systems = systems(args)?;
     let data = args.data.clone().unwrap_or_else(|| own("target/data"));
     std::fs::create_dir_all(&data)?;
     let bench = Bench {
@@ -95,6 +95,12 @@ async fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let disk = settings.cloud.as_ref().map_or(&data, |cloud| &cloud.disks[0]);
     let machine = Machine::of(disk, args.disk_for())?;
     say(machine.text());
+    let out = args.out.clone().unwrap_or_else(|| own("target/report"));
+    if args.commands {
+        commands::run(&bench.node_command(), args.rounds.into(), &settings, &data, &out).await?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let systems = systems(args)?;
     let mut report = Report {
         time: SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs(),
         machine,
@@ -130,7 +136,6 @@ async fn run(args: &Args) -> anyhow::Result<ExitCode> {
         }
     }
     say(format!("\n{}", report.text()));
-    let out = args.out.clone().unwrap_or_else(|| own("target/report"));
     report.write(&out)?;
     say(format!("\nbench.json and bench.md are in {}", out.display()));
     Ok(if report.failures().is_empty() {
@@ -210,6 +215,12 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
+    /// Returns the start of the command line of a node.
+    fn node_command(&self) -> Vec<String> {
+        let program = self.regent.path().join(PROGRAM).display().to_string();
+        [&[program, "server".to_owned()], &self.args.regent_arg[..]].concat()
+    }
+
     /// Measures workloads that share a cluster on one system. The cluster has a new folder, which is kept if
     /// something fails.
     async fn measure(
@@ -246,17 +257,12 @@ impl Bench<'_> {
         report: &mut Report,
     ) -> anyhow::Result<()> {
         let settings = report.settings.clone();
-        let mut regent = vec![
-            self.regent.path().join(PROGRAM).display().to_string(),
-            "server".to_owned(),
-        ];
-        regent.extend(self.args.regent_arg.iter().cloned());
         // Writes cached data of the previous cluster to disk, so that this cluster does not have to wait for it.
         if !self.args.smoke {
             rustix::fs::sync();
         }
         let site = Site::new(folder, settings.cloud.as_ref())?;
-        let mut cluster = Cluster::start(system, &site, &regent).await?;
+        let mut cluster = Cluster::start(system, &site, &self.node_command()).await?;
         if round == 0 && !report.versions.iter().any(|(known, _)| *known == system) {
             report.versions.push((system, cluster.version().to_owned()));
         }

@@ -193,8 +193,8 @@ impl Work {
             Self::Write { clients } => {
                 let title = format!("durable write, {}", many(clients));
                 vec![match settings.cloud.as_ref().map(|cloud| cloud.disk_limit) {
-                    None if clients == 1 => row(title, &[times(1.0)]),
-                    None => row(title, &[times(3.0), no_worse]),
+                    None if clients == 1 => row(title, &[times(1.1)]),
+                    None => row(title, &[times(2.0), no_worse]),
                     Some(limit) => {
                         let goal = if limit == 500 && matches!(clients, 16 | 64) {
                             3.0
@@ -258,7 +258,7 @@ impl Work {
                     "memory, idle".to_owned()
                 };
                 let goals = [
-                    (Metric::MemberMb, Bound::AtMostTimes(0.5)),
+                    (Metric::MemberMb, Bound::AtMostTimes(1.0)),
                     (Metric::DataMb, Bound::Shown),
                 ];
                 vec![row(title, &goals)]

@@ -18,10 +18,10 @@ use tokio_tungstenite::{MaybeTlsStream, WebSocketStream};
 
 /// Timeout for a connection and its welcome frame.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Delay before the agent tries the next node.
-const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// Delay before the agent tries the next node: the mean of the first delay of the client for Rust.
+const RECONNECT_DELAY: Duration = Duration::from_millis(25);
 /// Number of consecutive failures after which the agent gives up.
-const MAX_FAILURES: u32 = 100;
+const MAX_FAILURES: u32 = 800;
 
 pub(crate) type Socket = WebSocketStream<MaybeTlsStream<TcpStream>>;
 

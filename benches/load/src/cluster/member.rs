@@ -30,7 +30,7 @@ pub(crate) struct Member {
 
 impl Member {
     /// Starts a member that accepts clients on this loopback port.
-    pub(super) fn new(port: u16, data: PathBuf, command: Vec<String>, log: PathBuf) -> anyhow::Result<Self> {
+    pub(crate) fn new(port: u16, data: PathBuf, command: Vec<String>, log: PathBuf) -> anyhow::Result<Self> {
         let process = Process::start(&command, &log)?;
         Ok(Self {
             address: SocketAddr::from(([127, 0, 0, 1], port)),

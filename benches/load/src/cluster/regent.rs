@@ -44,7 +44,7 @@ pub(crate) struct Regent {
 }
 
 impl Regent {
-    pub(super) async fn start(site: &Site, begin: &[String]) -> anyhow::Result<Self> {
+    pub(crate) async fn start(site: &Site, begin: &[String]) -> anyhow::Result<Self> {
         let folder = &site.folder;
         let ports = ports::choose(2 * MEMBERS)?;
         let (http, peer) = ports.split_at(MEMBERS);
@@ -137,7 +137,7 @@ impl Regent {
         call(&mut connection, method, path, body).await
     }
 
-    pub(super) async fn leader(&self) -> anyhow::Result<usize> {
+    pub(crate) async fn leader(&self) -> anyhow::Result<usize> {
         for member in 0..self.members.len() {
             let Ok(cluster) = self.call(member, "GET", "/api/v1/cluster", None).await else {
                 continue;
@@ -166,31 +166,29 @@ impl Regent {
             .to_owned())
     }
 
-    /// Connects simulated agents until there are `count`.
-    async fn add_agents(&mut self, count: usize) -> anyhow::Result<()> {
-        while self.agents.len() < count {
-            let id = format!("bench-{}", self.agents.len() + 1);
-            let key = self.register_agent(&id, Agent::REGION).await?;
-            // Spreads the agents over the nodes. Real agents choose at random.
-            let mut addresses = self.addresses();
-            addresses.rotate_left(self.agents.len() % self.members.len());
-            self.agents.push(Agent::start(addresses, &id, key));
-            for member in 0..self.members.len() {
-                until("the simulated agent", async || {
-                    let agent = self
-                        .call(member, "GET", &format!("/api/v1/agents/{id}"), None)
-                        .await?;
-                    Ok(agent["status"] == "online")
-                })
-                .await?;
-            }
+    /// Connects a simulated agent to a member, and waits until all members know that.
+    pub(crate) async fn add_agent(&mut self, id: &str, first_member: usize) -> anyhow::Result<()> {
+        let key = self.register_agent(id, Agent::REGION).await?;
+        let mut addresses = self.addresses();
+        addresses.rotate_left(first_member);
+        self.agents.push(Agent::start(addresses, id, key));
+        let path = format!("/api/v1/agents/{id}");
+        for member in 0..self.members.len() {
+            until("the simulated agent", async || {
+                Ok(self.call(member, "GET", &path, None).await?["status"] == "online")
+            })
+            .await?;
         }
         Ok(())
     }
 
     /// Creates missing sessions, and waits until all of them run.
     pub(super) async fn prepare(&mut self, records: usize) -> anyhow::Result<()> {
-        self.add_agents(records.div_ceil(SESSIONS_PER_AGENT)).await?;
+        for number in self.agents.len()..records.div_ceil(SESSIONS_PER_AGENT) {
+            // Spreads the agents over the nodes. Real agents choose at random.
+            self.add_agent(&format!("bench-{}", number + 1), number % MEMBERS)
+                .await?;
+        }
         let missing = records.saturating_sub(self.sessions.len());
         let makers = CONCURRENCY.min(missing);
         // Number of created sessions, and number of sessions that the cluster reports as running.

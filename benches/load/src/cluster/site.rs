@@ -10,7 +10,7 @@ use crate::relay::Relay;
 
 pub(crate) struct Site {
     /// Folder for logs and secrets. It also holds the data, unless the members have their own disks.
-    pub(super) folder: PathBuf,
+    pub(crate) folder: PathBuf,
     disks: Vec<TempDir>,
     relay: Option<Relay>,
 }

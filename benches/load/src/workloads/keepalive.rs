@@ -104,7 +104,7 @@ async fn keep<S: Stream>(
         };
         tasks.push(tokio::spawn(kept.run(first, every)));
     }
-    let used = load::measure_usage(cluster, begin, end).await?;
+    let used = load::measure_usage(&cluster.pids(), begin, end).await?;
     let mut all = Tally {
         latencies: Latencies::new(),
         answers: 0,

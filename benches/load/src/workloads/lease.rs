@@ -39,7 +39,7 @@ pub(super) async fn run(
                 })
             });
             let pairs = pairs.collect::<anyhow::Result<Vec<_>>>()?;
-            load::run_clients(cluster, pairs, 2, settings.plan).await?
+            load::run_clients(&cluster.pids(), pairs, 2, settings.plan).await?
         }
         Cluster::Regent(regent) => {
             let mut pairs = Vec::new();
@@ -51,7 +51,7 @@ pub(super) async fn run(
                     held: None,
                 });
             }
-            load::run_clients(cluster, pairs, 2, settings.plan).await?
+            load::run_clients(&cluster.pids(), pairs, 2, settings.plan).await?
         }
     };
     Ok(vec![RowResult::new(GRANT, &seen), RowResult::new(RELEASE, &seen)])

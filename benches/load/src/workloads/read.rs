@@ -33,7 +33,7 @@ pub(super) async fn run(
                 })
             });
             let gets = gets.collect::<anyhow::Result<Vec<_>>>()?;
-            load::run_clients(cluster, gets, 1, settings.plan).await?
+            load::run_clients(&cluster.pids(), gets, 1, settings.plan).await?
         }
         Cluster::Regent(regent) => {
             let paths = paths(regent, if local { "?consistency=stale" } else { "" });
@@ -45,7 +45,7 @@ pub(super) async fn run(
                     records,
                 });
             }
-            load::run_clients(cluster, gets, 1, settings.plan).await?
+            load::run_clients(&cluster.pids(), gets, 1, settings.plan).await?
         }
     };
     Ok(vec![RowResult::new(0, &seen)])

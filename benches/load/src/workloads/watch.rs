@@ -91,9 +91,10 @@ async fn both<C: Client>(
         if others.is_empty() {
             return anyhow::Ok(None);
         }
-        Ok(Some(load::run_clients(cluster, others, 1, closed).await?))
+        Ok(Some(load::run_clients(&cluster.pids(), others, 1, closed).await?))
     };
-    tokio::try_join!(load::run_clients(cluster, marked, 1, paced), beside)
+    let pids = cluster.pids();
+    tokio::try_join!(load::run_clients(&pids, marked, 1, paced), beside)
 }
 
 fn result(

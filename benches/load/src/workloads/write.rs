@@ -46,7 +46,8 @@ async fn measure(
     clients: Vec<impl Client>,
     settings: &Settings,
 ) -> anyhow::Result<RowResult> {
-    let load = load::run_clients(cluster, clients, 1, settings.plan);
+    let pids = cluster.pids();
+    let load = load::run_clients(&pids, clients, 1, settings.plan);
     let Some(cloud) = &settings.cloud else {
         return Ok(RowResult::new(0, &load.await?));
     };
