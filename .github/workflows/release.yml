@@ -61,7 +61,7 @@ jobs:
           sudo apt-get update -q
           sudo apt-get install -y -q --no-install-recommends gcc-aarch64-linux-gnu libc6-dev-arm64-cross python3-venv qemu-user
           rust=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
-          rustup toolchain install "$rust" --profile minimal
+          rustup toolchain install "$rust" --profile minimal --component llvm-tools
           rustup default "$rust"
       - name: Build
         run: REGENT_IMAGE_REPOSITORY="ghcr.io/${GITHUB_REPOSITORY,,}" deploy/release/build.sh

@@ -50,7 +50,7 @@ if [ -n "$program" ]; then
 else
   # `--target` uses a separate folder below `target`, so that other builds are not invalidated. The static binary
   # includes glibc's resolver, which supports /etc/hosts and DNS.
-  RUSTFLAGS='-C target-feature=+crt-static' REGENT_CONSOLE=required \
+  RUSTFLAGS="-C target-feature=+crt-static ${RUSTFLAGS-}" REGENT_CONSOLE=required \
     cargo build --locked --package regent --features full --profile dist --target "$target" >&2
   program=${CARGO_TARGET_DIR:-target}/$target/dist/regent
 fi

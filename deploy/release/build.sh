@@ -33,7 +33,11 @@ done
 
 binaries=()
 for arch; do
-  binary=$(deploy/image/build.sh --arch "$arch" --binary-only)
+  # Only a program for this machine's processor can be trained.
+  case $arch-$(uname -m) in
+    amd64-x86_64 | arm64-aarch64) binary=$(deploy/release/optimise.sh) ;;
+    *) binary=$(deploy/image/build.sh --arch "$arch" --binary-only) ;;
+  esac
   binaries+=("$binary")
 done
 rm -rf target/packages
