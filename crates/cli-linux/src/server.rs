@@ -71,7 +71,7 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitCode> {
     let tls = options.tls.clone();
     if cfg!(debug_assertions) && !config.dev {
         tracing::warn!(
-            "this is a debug build, which is several times slower; build with --release for installations and measurements"
+            "this is a debug build, which is several times slower; for installations and measurements, build with `--profile dist --features full`"
         );
     }
     raise_open_file_limit();

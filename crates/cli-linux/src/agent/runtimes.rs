@@ -314,8 +314,7 @@ mod kubernetes {
 fn not_built(kind: RuntimeKind) -> anyhow::Error {
     let kind = kind.as_str();
     UsageError(format!(
-        "this binary was built without the runtime {kind}: use a release image, or build with `cargo build --release \
-         --features {kind}`"
+        "this binary was built without the runtime {kind}: use a release image, or build with `--profile dist --features full`"
     ))
     .into()
 }
