@@ -56,9 +56,10 @@ spec:
           # Regent has already authenticated the user, and the guard keeps other web pages out.
           regent-guard-port "$PORT" "$run/http" &
 
-          # Take only the variables of ~/.profile. It may start another shell, hang, or replace PATH.
-          timeout --foreground -s KILL 30 bash -lc 'export -p > "$0"' "$run/profile"
+          # Take only the variables and the umask of ~/.profile. It may start another shell, hang, or replace PATH.
+          timeout --foreground -s KILL 30 bash -lc '(umask -p; export -p) > "$0"' "$run/profile"
           . "$run/profile" 2> /dev/null || echo "~/.profile did not run to its end; the tool starts without its variables"
+          rm -f "$run/profile"
           [[ $PATH = *"$WORKSPACE_PATH"* ]] || PATH=$PATH:$WORKSPACE_PATH
           unset PORT
           set -e

@@ -127,9 +127,10 @@ class Day:
         assert not self.ssh("pgrep -a 'jupyter|node|Xvfb' || true"), "a tool runs before its first visit"
         self.browser("terminal", "git -c safe.directory='*' clone -q /opt/packages/project.bundle project")
         # Regression: each of these kept the tools from starting.
-        self.ssh("echo 'export PORT=3000 PATH=/usr/bin:/bin EDITOR=ed' > .profile")
+        self.ssh("echo 'export PORT=3000 PATH=/usr/bin:/bin EDITOR=ed; umask 027' > .profile")
         self.browser("openNotebook")
-        self.browser("compute", "!echo editor-$EDITOR", "editor-ed")
+        self.browser("compute", "!echo editor-$EDITOR-$(umask)", "editor-ed-0027")
+        assert not self.ssh("grep -ls EDITOR /tmp/tool.*/* || true"), "a tool leaves its variables in a file"
         self.ssh("rm .profile")
         self.browser("compute", "x = 41", "")
         print(
