@@ -12,7 +12,7 @@ use crate::outcome::Rejection;
 use crate::record::{NameKind, Origin, Session};
 use crate::txn::Txn;
 
-/// Reserves the name of a session for its user. At her limit, her oldest generated name makes room, which no user would choose.
+/// Reserves the name of a session for its user. At her limit, her oldest name of the generated form makes room.
 pub(super) fn reserve(txn: &mut Txn<'_>, session: &Session) -> Result<(), Rejection> {
     let state = txn.state();
     if state.origin(&session.name).is_some() || state.owner_of(session).is_none() {
