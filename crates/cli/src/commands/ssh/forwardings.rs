@@ -35,7 +35,8 @@ pub(super) fn inherited_by(session: &SessionName) -> anyhow::Result<Vec<String>>
 pub(super) fn explain(forwardings: &[String]) -> String {
     format!(
         "`{}` is set for other hosts, and would reach this session. Add `{EXCLUSION}` to its line `Host`. \
-         For `Host *` in your main file, `regent ssh-config --install` does that",
+         For `Host *` in your main file, `regent ssh-config --install` does that. \
+         To give it to a session, name that session without a wildcard",
         forwardings.join("`, `")
     )
 }
