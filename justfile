@@ -28,23 +28,13 @@ fix:
 faults *ARGS:
     REGENT_TEST_FAULTS="{{ARGS}}" cargo test --locked --workspace --features testing --test blackbox suites::faults::long -- --ignored --nocapture
 
-# Upgrade and downgrade a cluster under load, between this tree and OLD: a git revision, or the path of its binary. Needs root.
-upgrade-test OLD NEW="target/debug/regent":
+# Upgrade and downgrade a cluster under load, between this tree and a git revision [default: the former version]. Needs root.
+upgrade-test OLD="":
     #!/usr/bin/env bash
     set -euo pipefail
-    old={{quote(OLD)}}
-    if [ ! -f "$old" ]; then
-        commit=$(git rev-parse --verify "$old^{commit}")
-        tree=target/upgrade/$commit
-        old=$tree/target/debug/regent
-        if [ ! -f "$old" ]; then
-            mkdir -p "$tree"
-            git archive "$commit" | tar -x -C "$tree"
-            (cd "$tree" && cargo build --locked --target-dir target)
-        fi
-    fi
-    [ {{quote(NEW)}} != target/debug/regent ] || cargo build --locked --target-dir target
-    REGENT_TEST_BINARY=$old REGENT_TEST_NEXT_BINARY={{quote(NEW)}} tests/suites/run.sh upgrade
+    old=$(REGENT_TEST_FORMER={{quote(OLD)}} tests/suites/upgrade/build_former.sh --features kubernetes)/target/debug/regent
+    cargo build --locked --target-dir target
+    REGENT_TEST_BINARY=$old REGENT_TEST_NEXT_BINARY=target/debug/regent tests/suites/run.sh upgrade
 
 # Simulate clusters with random faults: `just simulate --seeds 1000`, or one of them again: `just simulate --seed 17`.
 simulate *ARGS:

@@ -1,6 +1,5 @@
 //! Opens the data folder, the backup, the store and the machine of every release in `tests/blackbox/frozen`, and expects the
 //! records and files of that release. The script `freeze.sh` in that folder describes the files.
-//! Until the first release, they may be written again: see "Formats" in CONTRIBUTING.md.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
