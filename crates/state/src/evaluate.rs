@@ -133,7 +133,7 @@ impl State {
                 body,
                 at: txn.now(),
                 revision: txn.revision(),
-                applied: applied.clone(),
+                applied: applied.clone().map(without_variables),
             };
             txn.record(recorded);
         }
@@ -167,15 +167,34 @@ impl State {
             {
                 Err(Rejection::LeaseLost)
             }
-            Ok(outcome) => Ok(Outcome::Replayed(Box::new(outcome.clone()))),
+            Ok(outcome) => Ok(Outcome::Replayed(Box::new(self.with_variables(outcome.clone())))),
             Err(rejection) => Err(rejection.clone()),
         })
+    }
+
+    /// Undoes [`without_variables`] while the session exists.
+    fn with_variables(&self, mut outcome: Outcome) -> Outcome {
+        if let Some(session) = outcome.session_with_variables()
+            && let Some(current) = self.session(&session.name)
+            && current.id == session.id
+        {
+            session.manifest = current.manifest.clone();
+        }
+        outcome
     }
 
     fn has_ended(&self, grant: &Lease) -> bool {
         self.lease(&grant.name)
             .is_none_or(|lease| lease.token != grant.token)
     }
+}
+
+/// Removes the variables of a session from a result that is recorded, because that can outlive the session.
+fn without_variables(mut outcome: Outcome) -> Outcome {
+    if let Some(session) = outcome.session_with_variables() {
+        session.forget_variables();
+    }
+    outcome
 }
 
 /// Returns true if a repetition of the request would give the same result. Temporary rejections are not recorded, so

@@ -53,6 +53,14 @@ impl Outcome {
         }
     }
 
+    /// Returns the session in the outcome, if its manifest has variables of its creator.
+    pub(crate) fn session_with_variables(&mut self) -> Option<&mut Session> {
+        let (Self::SessionAction { session, .. } | Self::Record(AnyRecord::Session(session))) = self else {
+            return None;
+        };
+        session.has_own_variables().then(|| Arc::make_mut(session))
+    }
+
     /// Returns the record, if the outcome is one of this type.
     pub fn record<R: Stored>(&self) -> Option<&Arc<R>> {
         let (Self::Record(record) | Self::Created(record)) = self else {

@@ -269,6 +269,7 @@ pub(super) fn end(
     };
     if session.is_deleted {
         claim::release(txn, &mut session, stop_payload);
+        session.forget_variables();
     }
     session.url = None;
     let session = enter(txn, session, state, reason);

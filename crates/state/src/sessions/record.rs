@@ -176,6 +176,19 @@ impl Session {
         session
     }
 
+    /// Returns true if its manifest contains values that its creator has set.
+    pub(crate) fn has_own_variables(&self) -> bool {
+        let own = &self.options.chosen.program;
+        !own.env.is_empty() || !own.parameters.is_empty()
+    }
+
+    /// Drops the manifest if it contains such values. For records that stay after the deletion of the session.
+    pub(crate) fn forget_variables(&mut self) {
+        if self.has_own_variables() {
+            self.manifest.text = ArcStr::new();
+        }
+    }
+
     /// Returns the session with the URL and metadata that its agent reported. Ignores metadata that is too large.
     pub(crate) fn with_details(&self, url: Option<&str>, metadata: Option<&str>) -> Self {
         let mut session = self.clone();

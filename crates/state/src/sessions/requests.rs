@@ -334,6 +334,7 @@ fn stop(txn: &mut Txn<'_>, op: &SessionOperation, ending: Ending) -> Applied {
         let mut session = Session::clone(&session);
         let command = remove_remains(txn, &mut session, Some(&op.command));
         session.is_deleted = true;
+        session.forget_variables();
         let session = txn.put(EventKind::SessionUpdated, session);
         return Ok(Outcome::SessionAction { session, command });
     }
