@@ -41,7 +41,12 @@ async fn rolling_upgrade_raises_the_feature_level_last() {
     })
     .await;
     let refused = write_of_next_level(&dev.client_of(0)).await.unwrap_err();
-    assert!(refused.to_string().contains("older version"), "{refused}");
+    assert!(
+        refused
+            .to_string()
+            .contains("an older version or are down: node 3"),
+        "{refused}"
+    );
     assert_eq!(client.cluster().await.unwrap().feature_level, level);
 
     stop(&dev, 2).await;

@@ -35,8 +35,11 @@ pub enum ProposeError {
         limit: usize,
     },
     /// The operation or its changes need a higher feature level than the cluster has. The write has no effect.
-    #[error("some nodes still run an older version, or are down; upgrade all nodes first")]
-    NeedsUpgrade,
+    #[error("this needs a newer version on all nodes; upgrade all nodes first{}", awaited(.0))]
+    NeedsUpgrade(
+        /// Members that run an older version or do not answer, if the caller has found them out.
+        Vec<NodeId>,
+    ),
     /// A rule has panicked in the operation with this name. The write has no effect.
     #[error(
         "the operation {0} has failed because of a bug in Regent, and has changed nothing; the log of the leader has the details"
@@ -62,7 +65,7 @@ impl ProposeError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::NoLeader { .. } | Self::NoQuorum { .. } | Self::Busy | Self::Stopped(_) => true,
-            Self::TooLarge { .. } | Self::NeedsUpgrade | Self::Panicked(_) | Self::OutcomeUnknown => false,
+            Self::TooLarge { .. } | Self::NeedsUpgrade(_) | Self::Panicked(_) | Self::OutcomeUnknown => false,
         }
     }
 }
@@ -229,6 +232,13 @@ pub enum StartError {
     /// openraft failed to start.
     #[error("openraft failed to start: {0}")]
     Raft(String),
+}
+
+fn awaited(nodes: &[NodeId]) -> String {
+    if nodes.is_empty() {
+        return String::new();
+    }
+    format!("; these run an older version or are down: {}", list(nodes))
 }
 
 fn list(nodes: &[NodeId]) -> String {

@@ -133,7 +133,11 @@ impl Proposals {
         deadline: Instant,
     ) -> Result<Proposed, ProposeError> {
         let level = self.context.published.load().state.feature_level();
-        let body = Bytes::from(request.encode(level).map_err(|_| ProposeError::NeedsUpgrade)?);
+        let body = Bytes::from(
+            request
+                .encode(level)
+                .map_err(|_| ProposeError::NeedsUpgrade(Vec::new()))?,
+        );
         if body.len() > MAX_PROPOSAL {
             return Err(ProposeError::TooLarge {
                 size: body.len(),
@@ -149,7 +153,7 @@ impl Proposals {
             Err(ProposeError::NoQuorum { .. }) => "no_quorum",
             Err(ProposeError::Busy) => "busy",
             Err(ProposeError::TooLarge { .. }) => "too_large",
-            Err(ProposeError::NeedsUpgrade) => "needs_upgrade",
+            Err(ProposeError::NeedsUpgrade(_)) => "needs_upgrade",
             Err(ProposeError::Panicked(_)) => "panicked",
             Err(ProposeError::OutcomeUnknown) => "unknown",
             Err(ProposeError::Stopped(_)) => "stopped",
@@ -205,7 +209,7 @@ impl Proposals {
                     Ok(Ok(ProposeReply::NotLeader)) => rejected_without_quorum = false,
                     Ok(Ok(ProposeReply::NoQuorum)) => rejected_without_quorum = true,
                     Ok(Ok(ProposeReply::Busy)) => return Err(ProposeError::Busy),
-                    Ok(Ok(ProposeReply::NeedsUpgrade)) => return Err(ProposeError::NeedsUpgrade),
+                    Ok(Ok(ProposeReply::NeedsUpgrade)) => return Err(ProposeError::NeedsUpgrade(Vec::new())),
                     Ok(Ok(ProposeReply::Panicked(operation))) => {
                         return Err(ProposeError::Panicked(operation));
                     }

@@ -139,33 +139,41 @@ impl ClusterHandle {
     /// the cluster. This takes a few seconds after the cluster was created or its last node was upgraded.
     async fn propose_at_level(&self, request: &Request, deadline: Instant) -> Result<Proposed, ProposeError> {
         match self.node.propose(request, deadline).await {
-            Err(ProposeError::NeedsUpgrade) if self.reaches_own_level(deadline).await => {
+            Err(ProposeError::NeedsUpgrade(_)) => {
+                self.await_own_level(deadline).await?;
                 self.node.propose(request, deadline).await
             }
             result => result,
         }
     }
 
-    /// Waits until the cluster has the feature level of this program. Returns false if a member does not support it.
-    async fn reaches_own_level(&self, deadline: Instant) -> bool {
+    /// Waits until the cluster has the feature level of this program. Fails at once if a member does not support it.
+    async fn await_own_level(&self, deadline: Instant) -> Result<(), ProposeError> {
         let members = self.node.status().members.into_iter().map(|member| member.id);
-        if !self.all_support(members, supported_level()).await {
-            return false;
+        let older = self.without_level(members, supported_level()).await;
+        if !older.is_empty() {
+            return Err(ProposeError::NeedsUpgrade(older));
         }
         let mut applied = self.node.applied();
         let is_reached = || self.node.view().state.feature_level() >= supported_level();
         let raised = async { while !is_reached() && applied.changed().await.is_ok() {} };
-        tokio::time::timeout_at(deadline, raised).await.is_ok()
+        let in_time = tokio::time::timeout_at(deadline, raised).await;
+        in_time.map_err(|_| ProposeError::NeedsUpgrade(Vec::new()))
     }
 
-    /// Returns whether all these nodes support a feature level. Asks each of them now, because a node may have been
-    /// downgraded since its last report.
-    pub(crate) async fn all_support(&self, nodes: impl IntoIterator<Item = NodeId>, level: u32) -> bool {
-        let requests = nodes.into_iter().map(|node| self.leader.node_info(node));
-        join_all(requests)
-            .await
-            .into_iter()
-            .all(|info| info.is_some_and(|info| info.supported_level >= level))
+    /// Returns the nodes that do not confirm their support of a feature level. Asks each of them now, because a node may have
+    /// been downgraded since its last report.
+    pub(crate) async fn without_level(
+        &self,
+        nodes: impl IntoIterator<Item = NodeId>,
+        level: u32,
+    ) -> Vec<NodeId> {
+        let requests = nodes.into_iter().map(async |node| {
+            let info = self.leader.node_info(node).await;
+            info.is_none_or(|info| info.supported_level < level)
+                .then_some(node)
+        });
+        join_all(requests).await.into_iter().flatten().collect()
     }
 
     /// Reads until one read succeeds or `stop` is cancelled. Until then, the leader and the members that this node knows

@@ -248,7 +248,7 @@ impl From<ProposeError> for ApiError {
             ProposeError::NoQuorum { reachable } => no_quorum(text, &reachable),
             ProposeError::Busy => Self::busy(text, RETRY_AFTER_BUSY),
             ProposeError::TooLarge { .. } => Self::new(Code::TooLarge, text),
-            ProposeError::NeedsUpgrade => Self::new(Code::WrongState, text),
+            ProposeError::NeedsUpgrade(_) => Self::new(Code::WrongState, text),
             ProposeError::Panicked(_) => Self::new(Code::Internal, text),
             ProposeError::OutcomeUnknown => Self::new(
                 Code::OutcomeUnknown,

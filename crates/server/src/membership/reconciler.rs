@@ -189,7 +189,7 @@ impl MembershipReconciler {
             Step::RaiseFeatureLevel(level) => {
                 let consensus = node.raft_membership().ok_or("this node no longer leads")?;
                 let members = consensus.voters.into_iter().chain(consensus.learners);
-                if !self.cluster.all_support(members, level).await {
+                if !self.cluster.without_level(members, level).await.is_empty() {
                     return Err("a member does not support the feature level, or does not answer".to_owned());
                 }
                 self.write(Operation::RaiseFeatureLevel { level }).await?;
