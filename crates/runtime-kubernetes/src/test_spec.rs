@@ -67,6 +67,7 @@ pub(crate) fn spec() -> StartSpec {
         hibernate: None,
         container: ContainerSpec::default(),
         is_locked: false,
+        secret_variables: [].into(),
         stop_timeout: None,
         health_check: None,
     }

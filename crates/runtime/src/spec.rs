@@ -245,6 +245,9 @@ pub struct StartSpec {
     pub args: Vec<String>,
     /// Environment variables of the template. They cannot override variables that Regent sets.
     pub env: BTreeMap<String, String>,
+    /// Names of the variables in `env` whose values are secrets.
+    #[serde(default)]
+    pub secret_variables: BTreeSet<String>,
     /// CPU limit in thousandths of a core. `None` is unlimited.
     pub cpu_milli: Option<u64>,
     /// Reserved CPU in thousandths of a core, at most the limit. Sessions that compete for CPU share it in this proportion.
@@ -306,6 +309,7 @@ impl StartSpec {
                 payload.template
             ));
         }
+        let secret_variables = secret_variables(&spec.env)?;
         let health_check = spec.health_check.map(|settings| {
             let port = settings
                 .http
@@ -339,6 +343,7 @@ impl StartSpec {
                 .into_iter()
                 .map(|variable| (variable.name, variable.value))
                 .collect(),
+            secret_variables,
             cpu_milli: payload.cpu.map(|cpu| cpu.0).filter(|&milli| milli > 0),
             cpu_request_milli: payload
                 .cpu_request
@@ -466,10 +471,15 @@ impl StartSpec {
             .is_some_and(ManifestPort::starts_on_demand)
     }
 
-    /// Returns the variables of the template, with this path of the home in place of `$(HOME)`.
+    /// Returns the variables of the template, with this path of the home in place of `$(HOME)`. Secrets stay as they are.
     pub fn env_in(&self, home: &str) -> BTreeMap<String, String> {
-        let resolve = |(name, value): (&String, &String)| (name.clone(), value.replace("$(HOME)", home));
-        self.env.iter().map(resolve).collect()
+        let mut env = self.env.clone();
+        for (name, value) in &mut env {
+            if !self.secret_variables.contains(name) {
+                *value = value.replace("$(HOME)", home);
+            }
+        }
+        env
     }
 
     /// Returns the environment variables that Regent sets in every runtime. Templates cannot override them.
@@ -503,6 +513,23 @@ impl StartSpec {
             None => Ok(()),
         }
     }
+}
+
+/// Returns the names of the variables from secrets, or an error if the node had no value for one.
+fn secret_variables(env: &[template::ManifestEnv]) -> Result<BTreeSet<String>, String> {
+    let mut names = BTreeSet::new();
+    for variable in env {
+        let Some(secret) = &variable.secret else {
+            continue;
+        };
+        if variable.value.is_empty() {
+            return Err(format!(
+                "secret {secret} was deleted or withdrawn during the start"
+            ));
+        }
+        names.insert(variable.name.clone());
+    }
+    Ok(names)
 }
 
 /// Returns a name for things that the sessions of a user share. Contains the user id, so that a later user with the same name

@@ -36,6 +36,7 @@ mod providers;
 mod router;
 mod save_status;
 mod saved_files;
+mod secrets;
 mod session_timeline;
 mod session_update;
 mod session_usage;
@@ -140,6 +141,8 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(lease_prefixes::set, lease_prefixes::delete))
         .routes(routes!(templates::list, templates::create))
         .routes(routes!(templates::get, templates::put, templates::delete))
+        .routes(routes!(secrets::list))
+        .routes(routes!(secrets::set, secrets::delete))
         .routes(routes!(users::list, users::create))
         .routes(routes!(users::delete))
         .routes(routes!(users::set_password))
@@ -193,6 +196,7 @@ pub(crate) fn view_in_event(record: &AnyRecord, state: &State) -> Value {
         AnyRecord::Candidate(record) => json!(leases::view_candidate(record)),
         // Clients may store events.
         AnyRecord::Template(record) => json!(templates::view(record, false)),
+        AnyRecord::Secret(record) => json!(secrets::view(record)),
         AnyRecord::User(record) => json!(users::view(record)),
         AnyRecord::Token(record) => without("role", json!(tokens::view(record, state))),
         AnyRecord::Member(record) => members::view(record),

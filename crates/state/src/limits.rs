@@ -129,6 +129,14 @@ pub const SESSION_BYTES_PER_QUOTA: u64 = 8 << 10;
 pub const MAX_EVICTED: usize = 1_000;
 /// Maximum number of session names that are reserved for one user, because browsers have opened them.
 pub const MAX_ORIGINS_EACH: usize = 2_000;
+/// Maximum number of secrets.
+pub const MAX_SECRETS: usize = 20_000;
+/// Maximum number of secrets of each user, and of the templates together.
+pub const MAX_SECRETS_EACH: usize = 200;
+/// Maximum size of a secret in bytes, as for any variable.
+pub const MAX_SECRET_BYTES: usize = 8 << 10;
+/// Maximum number of secrets to which a template refers, and a session besides. All values of a start must fit into one frame.
+pub const MAX_SECRET_REFERENCES: usize = 16;
 /// Maximum number of records of homes. Only requests are rejected at this limit; a home that is left behind always gets one.
 pub const MAX_HOMES: usize = 1_000_000;
 /// Maximum number of persistent homes per user.

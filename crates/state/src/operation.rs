@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use regent_types::keys::Keyring;
+use regent_types::level::Since;
 use regent_types::{
     AgentId, CandidateId, CommandId, Epoch, FencingToken, HomeId, HomeName, LeaseName, NodeId, Principal,
     ProviderName, ReplicaName, RepositoryId, Revision, SessionName, StoreId, TemplateName, TokenId, UserName,
@@ -21,13 +22,13 @@ use crate::meta::{Caller, Idempotency, Leadership};
 use crate::outcome::Applied;
 use crate::record::{
     Audience, BrowserSettings, Capacity, IdentityProvider, KeyPart, Quota, RecoveryKey, Role, Scheduling,
-    Store, WaiterLocation,
+    SecretKey, Store, WaiterLocation,
 };
 use crate::store::codec::{self, CodecError};
 use crate::txn::Txn;
 use crate::{
-    agents, cluster, commands, faults, homes, leases, logins, machines, members, providers, prune, sessions,
-    templates, tokens, users,
+    agents, cluster, commands, faults, homes, leases, logins, machines, members, providers, prune, secrets,
+    sessions, templates, tokens, users,
 };
 
 pub use crate::agents::copies::RefuseCopy;
@@ -47,6 +48,7 @@ pub use crate::members::AdmitMember;
 pub use crate::providers::link::{LinkAccounts, LinkedUsers};
 pub use crate::providers::names::NameClaim;
 pub use crate::providers::{SignIn, SignOut, VerifiedAccount};
+pub use crate::secrets::SetSecret;
 pub use crate::sessions::access::SessionAccess;
 pub use crate::sessions::create::CreateSession;
 pub use crate::sessions::reported::{ReportedSession, ReportedStart, ReportedState};
@@ -487,6 +489,12 @@ pub enum Operation {
     EndRenewal(TokenId),
     /// Records that a copy of an agent's machine has tried to connect.
     RefuseCopy(RefuseCopy),
+    /// Creates a secret, or replaces its value.
+    #[serde(serialize_with = "Since::<2>::variant")]
+    SetSecret(SetSecret),
+    /// Deletes a secret.
+    #[serde(serialize_with = "Since::<2>::variant")]
+    DeleteSecret(SecretKey),
 }
 
 impl Operation {
@@ -548,6 +556,8 @@ impl Operation {
             Self::ReportSession(op) => sessions::reports::report(txn, op),
             Self::PutTemplate(op) => templates::put(txn, op),
             Self::DeleteTemplate { name } => templates::delete(txn, name),
+            Self::SetSecret(op) => secrets::set(txn, op),
+            Self::DeleteSecret(key) => secrets::delete(txn, key),
             Self::CreateUser(op) => users::create(txn, op),
             Self::DeleteUser { name } => users::delete(txn, name),
             Self::SetPassword {

@@ -10,7 +10,7 @@ use regent_types::{AgentId, LeaseName, Principal, Revision, UserName};
 use crate::actor::Identity;
 use crate::outcome::Rejection;
 use crate::record::{
-    Agent, Command, Home, JoinScope, Lease, Role, Session, Subject, Template, User, Writers,
+    Agent, Command, Home, JoinScope, Lease, Role, SecretOwner, Session, Subject, Template, User, Writers,
 };
 use crate::state::State;
 use crate::store::tables::AnyRecord;
@@ -29,6 +29,8 @@ pub enum Permission<'a> {
     /// Listing the sessions of this user, or of all.
     ListSessions(Option<&'a UserName>),
     ReadSession(&'a Session),
+    /// The values of the variables that its creator has set.
+    ReadSessionVariables(&'a Session),
     /// Pages in a browser. Also for the users and groups with which the session is shared.
     OpenSessionPage(&'a Session),
     /// Ports, logs and the last output.
@@ -88,9 +90,12 @@ pub enum Permission<'a> {
 
     /// Seeing a template, and owning sessions of it.
     UseTemplate(&'a Template),
-    ReadTemplateSecrets,
+    ReadTemplateVariables,
     ChangeTemplate,
     DeleteTemplate,
+
+    /// Listing, setting and deleting the secrets of this owner, and referring to them. No permission covers reading a value.
+    ManageSecrets(&'a SecretOwner),
 
     ReadUser(&'a UserName),
     CreateUser,
@@ -333,6 +338,10 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
                     same_as(P::UseTemplate(state.template(&template.name).unwrap_or(template)))?;
                     same_as(P::UseTemplate(template))
                 }
+                AnyRecord::Secret(secret) => match &secret.key.owner {
+                    SecretOwner::User(_, name) => same_as(P::ReadUser(name)),
+                    SecretOwner::Templates => same_as(P::ManageSecrets(&SecretOwner::Templates)),
+                },
                 AnyRecord::Provider(_) => same_as(P::ManageProviders),
                 AnyRecord::User(user) => same_as(P::ReadUser(&user.name)),
                 AnyRecord::Token(token) => match &token.subject {
@@ -349,6 +358,9 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::CreateSession(owner) => operator(is_user(owner), "create sessions for other users"),
         P::ListSessions(owner) => operator(owner.is_some_and(is_user), "list sessions of other users"),
         P::ReadSession(session) => operator(owns(session), "read sessions of other users"),
+        P::ReadSessionVariables(session) => only(owns(session), &|| {
+            "only the owner of a session may read its variables".to_owned()
+        }),
         P::OpenSessionPage(session) => {
             let shared_with = session.options.shared_with.as_ref();
             let is_guest = shared_with
@@ -490,9 +502,15 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
             let is_listed = allowed.is_none_or(|allowed| user().is_some_and(|user| allowed.contains(user)));
             operator(is_listed, "use templates that are reserved for others")
         }
-        P::ReadTemplateSecrets => operator(false, "read variables of templates"),
+        P::ReadTemplateVariables => operator(false, "read variables of templates"),
         P::ChangeTemplate => operator(false, "change templates"),
         P::DeleteTemplate => operator(false, "delete templates"),
+
+        P::ManageSecrets(SecretOwner::Templates) => operator(false, "manage the secrets of templates"),
+        P::ManageSecrets(SecretOwner::User(id, name)) => {
+            let is_own = user().is_some_and(|user| user.id == *id && user.name == *name);
+            only(is_own, &|| format!("only {name} may use the secrets of {name}"))
+        }
 
         P::ReadUser(name) => admin(is_user(name), "read other users"),
         P::CreateUser => admin(false, "create users"),

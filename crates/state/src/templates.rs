@@ -4,7 +4,6 @@ use regent_types::{Revision, TemplateName};
 use serde::{Deserialize, Serialize};
 
 use crate::State;
-use crate::homes;
 use crate::limits::{MAX_ICONS, MAX_MANIFEST, MAX_TEMPLATES};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit, check_revision};
 use crate::policy::Permission;
@@ -12,6 +11,7 @@ use crate::record::{Manifest, Template, TemplateSettings};
 use crate::store::tables::EventKind;
 use crate::time::Timestamp;
 use crate::txn::Txn;
+use crate::{homes, secrets};
 
 pub(crate) mod builtin;
 pub(crate) mod record;
@@ -48,6 +48,7 @@ impl PutTemplate {
             let message = format!("must have at most {MAX_MANIFEST} bytes, not {bytes}");
             return Err(Rejection::invalid("manifest", message));
         }
+        secrets::check_template(state, &self.settings.secrets)?;
         let old = state.template(&self.name);
         let mut settings = self.settings.clone();
         if let Some(allowed) = settings.allowed.take() {

@@ -10,12 +10,12 @@ use crate::limits::{MAX_LIVE_EACH, MAX_USERS};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{self, Permission};
 use crate::providers::names::is_generated;
-use crate::record::{ProviderAccount, Quota, Role, Subject, Usage, User};
+use crate::record::{ProviderAccount, Quota, Role, SecretOwner, Subject, Usage, User};
 use crate::sessions::requests::{Ending, stop_live};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
-use crate::{commands, leases, sessions, tokens};
+use crate::{commands, leases, secrets, sessions, tokens};
 
 mod audience;
 pub(crate) mod record;
@@ -81,6 +81,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &UserName) -> Applied {
     audience::bind(txn, &user);
     sessions::homes::orphan(txn, &user);
     sessions::origins::release_all(txn, user.id);
+    secrets::delete_all(txn, &SecretOwner::User(user.id, name.clone()), why);
     leases::remove_owner(txn, &Principal::User(name.clone()), why);
     tokens::revoke_all(txn, &Subject::User(name.clone()), |_| true);
     tokens::revoke_join_tokens_of(txn, name);

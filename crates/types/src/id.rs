@@ -183,6 +183,13 @@ text_id!(
     |t| is_word(t, 63) && !t.ends_with(['.', '_', '-']) && !t.bytes().any(|b| b.is_ascii_uppercase())
 );
 text_id!(
+    /// Name of a secret: 1 to 64 letters, digits, `.`, `_` or `-`.
+    SecretName, "secret name",
+    "1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
+    "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$",
+    |t| is_word(t, 64)
+);
+text_id!(
     /// Name of a home, unique for its user: 1 to 63 lower-case letters, digits, `.`, `_` or `-`. Names that the cluster
     /// chooses end with `~` and the id of the home.
     HomeName, "home name",

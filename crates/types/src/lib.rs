@@ -32,6 +32,7 @@ pub mod provider;
 pub mod quantity;
 mod resources;
 pub mod save;
+pub mod secret;
 pub mod session;
 pub mod stream;
 pub mod template;
@@ -39,8 +40,8 @@ pub mod time;
 
 pub use id::{
     AgentId, CandidateId, ClusterId, CommandId, Epoch, FencingToken, HomeId, HomeName, IdError, LeaseName,
-    NodeId, Principal, ProviderName, ReplicaName, RepositoryId, Revision, SaveId, SessionId, SessionName,
-    SnapshotName, StartId, StoreId, TemplateName, TokenId, UserId, UserName,
+    NodeId, Principal, ProviderName, ReplicaName, RepositoryId, Revision, SaveId, SecretName, SessionId,
+    SessionName, SnapshotName, StartId, StoreId, TemplateName, TokenId, UserId, UserName,
 };
 pub use log_time::LogTime;
 pub use problem::{Code, FieldError, Problem};

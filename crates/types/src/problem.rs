@@ -36,6 +36,8 @@ pub enum Code {
     LeaseNotFound,
     /// 404: the lease prefix is not reserved.
     LeasePrefixNotFound,
+    /// 404: the secret does not exist.
+    SecretNotFound,
     /// 404: the template does not exist.
     TemplateNotFound,
     /// 404: the user does not exist.
@@ -125,6 +127,7 @@ impl Code {
             | Self::CommandNotFound
             | Self::LeaseNotFound
             | Self::LeasePrefixNotFound
+            | Self::SecretNotFound
             | Self::TemplateNotFound
             | Self::UserNotFound
             | Self::ProviderNotFound
@@ -175,6 +178,7 @@ impl Code {
             Self::CommandNotFound => "No such command",
             Self::LeaseNotFound => "No such lease",
             Self::LeasePrefixNotFound => "No such lease prefix",
+            Self::SecretNotFound => "No such secret",
             Self::TemplateNotFound => "No such template",
             Self::UserNotFound => "No such user",
             Self::ProviderNotFound => "No such identity provider",

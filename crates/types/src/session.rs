@@ -11,7 +11,9 @@ use crate::health_check::HealthCheck;
 use crate::lenient::{self, Fallback};
 pub use crate::port::SessionPort;
 pub use crate::resources::{Placement, Resources, SessionFolder, Sleep, WhenFull};
-use crate::{AgentId, Cpu, HomeName, Memory, SessionId, SessionName, TemplateName, Time, UserName};
+use crate::{
+    AgentId, Cpu, HomeName, Memory, SecretName, SessionId, SessionName, TemplateName, Time, UserName,
+};
 
 /// State of a session. `running` and `hibernated` are stable, `terminated`, `failed` and `lost` are final, and all
 /// others are temporary.
@@ -209,10 +211,14 @@ pub struct CreateSession {
     /// Arguments of the program instead of the template's `args`, up to 128.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub args: Option<Vec<String>>,
-    /// Additional environment variables, up to 128. They override those of the template. Only the owner of the session and
-    /// operators can read their values.
+    /// Additional environment variables, up to 128. They override those of the template. Responses show their values only to
+    /// the owner of the session.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
+    /// Up to 16 variables, each with the name of a secret of the owner. They get its value at each start. Only the owner can
+    /// set this field. Answers 409 if a secret does not exist.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, SecretName>,
     /// Values for the `parameters` of the template. They become environment variables.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub parameters: BTreeMap<String, String>,
@@ -267,6 +273,7 @@ impl CreateSession {
             image: None,
             args: None,
             env: BTreeMap::new(),
+            secrets: BTreeMap::new(),
             parameters: BTreeMap::new(),
             size: None,
             resources: Resources::default(),
@@ -584,8 +591,12 @@ pub struct SessionProgram {
     pub command: Vec<String>,
     /// Arguments after `command`.
     pub args: Vec<String>,
-    /// Environment variables that the creator of the session has set, and parameters. The `env` of the template is not shown.
+    /// Environment variables that the creator of the session has set, and parameters. The values are empty unless the caller
+    /// owns the session. The `env` of the template is not shown.
     pub env: BTreeMap<String, String>,
+    /// Variables that come from secrets of the owner, each with the name of its secret.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secrets: BTreeMap<String, SecretName>,
     /// Health check of the template.
     #[serde(default, rename = "healthCheck", skip_serializing_if = "Option::is_none")]
     pub health_check: Option<HealthCheck>,

@@ -15,7 +15,7 @@ use crate::lenient::{self, Fallback};
 pub use crate::port::AppProtocol;
 pub use crate::resources::{ManifestFolder, Size};
 use crate::session::{HostLostPolicy, Placement, Resources, RestartPolicy, WhenFull};
-use crate::{Memory, TemplateName, Time, UserName};
+use crate::{Memory, SecretName, TemplateName, Time, UserName};
 
 /// Maximum size of the image of an icon in bytes. Nodes keep icons in memory, and lists of templates contain them.
 pub const MAX_ICON_BYTES: usize = 64 << 10;
@@ -372,6 +372,20 @@ pub struct ManifestEnv {
     /// their sessions, unless `allowExec`, `allowArgs` and `allowEnv` are false.
     #[serde(default)]
     pub value: String,
+    /// Secret of templates whose value the variable gets at each start, in place of `value`. A template can refer to 16.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret: Option<SecretName>,
+}
+
+impl ManifestEnv {
+    /// Returns a variable with a value of its own.
+    pub fn plain(name: String, value: String) -> Self {
+        Self {
+            name,
+            value,
+            secret: None,
+        }
+    }
 }
 
 /// A mounted volume.

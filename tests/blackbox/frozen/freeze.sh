@@ -91,6 +91,12 @@ write POST tokens '{"user": "alice", "description": "expires", "expiresIn": "1h"
 write POST tokens '{"user": "alice", "description": "stays", "permanent": true}'
 write POST tokens '{"join": "agent:worker-*", "description": "for agents", "expiresIn": "1h"}'
 
+alice=$(jq -r .token <<<"$(api POST tokens '{"user": "alice", "expiresIn": "1h"}')")
+REGENT_TOKEN=$alice write PUT secrets/own '{"value": "of alice"}'
+write PUT 'secrets/shared?scope=templates' '{"value": "of templates"}'
+write PUT secrets/deleted '{"value": "gone"}'
+write DELETE secrets/deleted
+
 openssl genrsa -out key.pem 2048 2>/dev/null
 modulus=$(openssl rsa -in key.pem -noout -modulus | cut -d= -f2 | basenc --base16 -d | base64url)
 write PUT identity-providers/company '{"issuer": "https://id.example.org", "audiences": ["regent"], "userClaim": "sub",
@@ -106,7 +112,8 @@ write POST templates '{"metadata": {"name": "plain"},
     "spec": {"command": ["sleep"], "args": ["600"], "defaultResources": {"cpu": "10m", "memory": "64Mi"}}}'
 write POST templates '{"metadata": {"name": "full", "labels": {"a": "b"}}, "spec": {"displayName": "Full",
     "icon": "data:image/gif;base64,R0lGODlhAQABAAAAACw=", "command": ["sh", "-c"], "args": ["exec sleep 600"],
-    "env": [{"name": "A", "value": "b"}], "defaultResources": {"cpu": "10m", "memory": "64Mi"}, "allowExec": false,
+    "env": [{"name": "A", "value": "b"}, {"name": "SHARED", "secret": "shared"}],
+    "defaultResources": {"cpu": "10m", "memory": "64Mi"}, "allowExec": false,
     "allowArgs": true, "allowEnv": true,
     "allowedUsers": ["alice"], "allowedGroups": ["staff"], "persistentHome": true, "idleTimeout": "2h",
     "restart": "on-failure", "maxRestarts": 3, "onHostLost": "replace", "exclusive": true, "hibernate": "restart"}}'
@@ -142,6 +149,7 @@ write POST sessions/running/share '{"group": "staff"}'
 # A browser reserves the name of a session.
 link=$(REGENT_URL=http://$host:8002 api POST sessions/running/open '{}' | jq -r .url)
 curl -sS --fail --noproxy '*' --connect-to "::$host:8002" "$link"
+REGENT_TOKEN=$alice session keyed 'secrets: {OWN: "own"}' '.state == "running"'
 session hibernated 'tags: ["kept"]' '.state == "running"'
 write PUT sessions/hibernated/hibernate
 await sessions/hibernated '.state == "hibernated"'
@@ -189,14 +197,17 @@ await users '.code == "no_quorum"'
 for path in users tokens identity-providers templates agents sessions homes commands leases lease-prefixes cluster/default-quota; do
     api GET "$path?consistency=stale" | jq --arg path "$path" '{($path): .}'
 done >responses
+api GET 'secrets?scope=templates&consistency=stale' | jq '{"secrets?scope=templates": .}' >>responses
 api GET cluster | jq '{cluster: {clusterId, formerClusterIds, featureLevel, members: [.members[] | {id, voter, since}]}}' >>responses
 # These values are in the memory of a node, and not in its data.
 jq -s 'add | del(.. | objects | .remainingMs, .lastHeartbeat, .lastActivity, .diskFree, .diskTotal)' responses >all
 # With `min_index`, a node that has just started responds only after it has applied its log.
 revision=$(curl -fsS --noproxy '*' -o /dev/null -w '%header{x-regent-index}' "$REGENT_URL/api/v1/cluster" \
     -H "Authorization: Bearer $REGENT_TOKEN")
-jq --arg query "?consistency=stale&min_index=$revision" 'with_entries(.key += $query)' all >"$out/data.json"
+jq --arg query "consistency=stale&min_index=$revision" \
+    'with_entries(.key += (if .key | contains("?") then "&" else "?" end) + $query)' all >"$out/data.json"
 jq '{users: (.users | del(.users[].used)), "identity-providers": ."identity-providers", templates,
+    "secrets?scope=templates": ."secrets?scope=templates",
     "lease-prefixes": ."lease-prefixes", "cluster/default-quota": ."cluster/default-quota",
     agents: {agents: [.agents.agents[] | {agentId, platform, region, labels, capacity, allowedUsers, allowedGroups}]},
     "sessions/hibernated": (.sessions.sessions[] | select(.name == "hibernated") | {name, user, template, tags, createdAt})

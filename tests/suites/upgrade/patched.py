@@ -6,7 +6,7 @@ from machines import eventually
 
 IS_PATCHED = "REGENT_TEST_NEXT_IS_PATCHED" in os.environ
 # The patched program sets its new field for this user at any feature level.
-CREATE_USER_WITH_NEW_FIELD = "regent user create needs-level-2 --password-file - <<< 'a password for the tests'"
+CREATE_USER_WITH_NEW_FIELD = "regent user create needs-next-level --password-file - <<< 'a password for the tests'"
 
 
 def assert_rules_of_leader(leader, load):
@@ -41,7 +41,7 @@ def assert_new_field_is_refused(machine):
     """Checks a mixed cluster with a new leader. The old nodes could not decode the field."""
     if IS_PATCHED:
         machine.fails(CREATE_USER_WITH_NEW_FIELD, "upgrade all nodes first")
-        assert "needs-level-2" not in machine.run("regent user list")
+        assert "needs-next-level" not in machine.run("regent user list")
 
 
 def assert_new_field_is_stored(machine):

@@ -69,11 +69,12 @@ const READ: [Code; 23] = [
     Code::NotServing,
 ];
 
-const WRITE: [Code; 20] = [
+const WRITE: [Code; 21] = [
     Code::MemberNotFound,
     Code::QuotaExceeded,
     Code::UserNotFound,
     Code::TokenNotFound,
+    Code::SecretNotFound,
     Code::WrongState,
     Code::AlreadyExists,
     Code::SessionExists,

@@ -70,7 +70,8 @@ fn start(
     let memory = Some(Memory(options.memory));
     let cpu = Some(Cpu(options.cpu));
     // `http/templates.rs` has validated the manifest. Agents require an object here.
-    let manifest = serde_json::from_str::<Map<String, Value>>(&session.manifest.text).unwrap_or_default();
+    let mut manifest = serde_json::from_str::<Map<String, Value>>(&session.manifest.text).unwrap_or_default();
+    insert_secrets(state, session, &mut manifest);
     let create_home = command.payload == Payload::CreateHome(home_id);
     let assignment = state
         .home(&home_id)
@@ -103,6 +104,21 @@ fn start(
         idle_timeout: span(session.options.idle_timeout),
         max_session_duration: span(session.options.max_duration),
         tags: session.tags.to_vec(),
+    }
+}
+
+/// Gives the variables from secrets their values. They are ordinary variables for an agent that knows no secrets.
+fn insert_secrets(state: &State, session: &Session, manifest: &mut Map<String, Value>) {
+    let Some(Value::Object(spec)) = manifest.get_mut("spec") else {
+        return;
+    };
+    for variable in state.secret_variables(session) {
+        // The secret can have been deleted since the start was queued.
+        let value = variable.secret.map_or("", |secret| &secret.value.0);
+        if let Value::Array(env) = spec.entry("env").or_insert_with(|| json!([])) {
+            env.retain(|other| other["name"] != variable.name);
+            env.push(json!({ "name": variable.name, "value": value, "secret": variable.reference }));
+        }
     }
 }
 

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use regent_state::Permission;
-use regent_state::record::{self, Template};
+use regent_state::record::{self, SecretReferences, Template};
 use regent_types::image::ImageReference;
 use regent_types::session as api;
 use regent_types::template::{Manifest, ManifestEnv, ManifestSpec};
 use regent_types::{Revision, SessionName, TemplateName};
 
-use super::templates::{check_count, check_image, check_text, find_usable, parameters, stored};
+use super::templates::{check_count, check_image, check_text, find_usable, parameters, stored, variables};
 use crate::api::error::{ApiError, Result};
 use crate::request::WriteRequest;
 
@@ -23,6 +23,7 @@ pub(super) struct Customization {
     image: Option<String>,
     args: Option<Vec<String>>,
     env: Vec<ManifestEnv>,
+    secrets: SecretReferences,
     parameters: BTreeMap<String, String>,
 }
 
@@ -35,7 +36,8 @@ impl Customization {
             image: body.image.take(),
             args: body.args.take(),
             parameters: std::mem::take(&mut body.parameters),
-            env: env.map(|(name, value)| ManifestEnv { name, value }).collect(),
+            env: env.map(|(name, value)| ManifestEnv::plain(name, value)).collect(),
+            secrets: std::mem::take(&mut body.secrets),
         };
         if let Some(name) = &customization.name {
             check_name(name)?;
@@ -55,7 +57,11 @@ impl Customization {
             }
             check_text(&field, &variable.name)?;
             check_text(&field, &variable.value)?;
+            if customization.secrets.contains_key(&variable.name) {
+                return Err(ApiError::field(field, "is also in `secrets`; remove one of them"));
+            }
         }
+        variables::check_references("secrets", &customization.secrets)?;
         Ok(customization)
     }
 
@@ -78,7 +84,7 @@ impl Customization {
             mut env,
             ..
         } = parse(&session.manifest)?.spec;
-        for ManifestEnv { name, value } in &env {
+        for ManifestEnv { name, value, .. } in &env {
             if own.parameters.contains(name) && offered.iter().any(|parameter| parameter.name == *name) {
                 parameters.entry(name.clone()).or_insert_with(|| value.clone());
             }
@@ -89,6 +95,7 @@ impl Customization {
             image: own.has_image.then_some(base_image),
             args: own.has_args.then_some(args),
             env,
+            secrets: own.secrets.clone(),
             parameters,
         })
     }
@@ -100,6 +107,7 @@ impl Customization {
             has_args: self.args.is_some(),
             env: self.env.iter().map(|variable| variable.name.clone()).collect(),
             parameters: self.parameters.keys().cloned().collect(),
+            secrets: self.secrets.clone(),
         }
     }
 
@@ -110,8 +118,7 @@ impl Customization {
         name: &TemplateName,
         is_retry: bool,
     ) -> Result<Option<(record::Manifest, Revision)>> {
-        let is_plain =
-            self.image.is_none() && self.args.is_none() && self.env.is_empty() && self.parameters.is_empty();
+        let is_plain = self.own_program() == record::OwnProgram::default();
         // If this node has an outdated template, the cluster rejects the session, and the caller retries.
         let has_parameters = |template: &Arc<Template>| template.settings.has_parameters;
         if is_plain
@@ -138,6 +145,7 @@ impl Customization {
     pub(super) fn change(&self, request: &WriteRequest, template: &Template) -> Result<record::Manifest> {
         let mut manifest = parse(&template.manifest)?;
         let spec = &mut manifest.spec;
+        let forbids_env = spec.allow_env.or(spec.allow_exec) == Some(false);
         for (field, switch, is_forbidden) in [
             ("image", "allowImage", self.image.is_some() && !spec.allow_image),
             (
@@ -145,11 +153,8 @@ impl Customization {
                 "allowArgs",
                 self.args.is_some() && spec.allow_args.or(spec.allow_exec) == Some(false),
             ),
-            (
-                "env",
-                "allowEnv",
-                !self.env.is_empty() && spec.allow_env.or(spec.allow_exec) == Some(false),
-            ),
+            ("env", "allowEnv", !self.env.is_empty() && forbids_env),
+            ("secrets", "allowEnv", !self.secrets.is_empty() && forbids_env),
         ] {
             if is_forbidden {
                 let message = format!(
@@ -158,6 +163,15 @@ impl Customization {
                 );
                 return Err(ApiError::field(field, message));
             }
+        }
+        // The value of a secret would bypass the checks of a parameter.
+        let mut parameters = spec.parameters.iter().map(|parameter| &parameter.name);
+        if let Some(name) = parameters.find(|name| self.secrets.contains_key(*name)) {
+            let message = format!(
+                "is a parameter of template {}, and takes no secret",
+                template.name
+            );
+            return Err(ApiError::field(format!("secrets.{name}"), message));
         }
         if let Some(image) = &self.image {
             check_choice(request, spec, image)

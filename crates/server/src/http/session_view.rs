@@ -279,10 +279,19 @@ fn session_metadata(record: &record::Session) -> Value {
 }
 
 /// Returns the program of a session, with the changes of its creator and without the variables of its template.
-pub(super) fn program(record: &record::Session) -> api::SessionProgram {
-    // Validated when the template was created.
+pub(super) fn program(
+    state: &State,
+    caller: &AuthenticatedCaller,
+    record: &record::Session,
+) -> api::SessionProgram {
+    // A deleted session may have no manifest.
     let manifest = serde_json::from_str::<Manifest>(&record.manifest.text);
-    let spec = manifest.map(|manifest| manifest.spec).unwrap_or_default();
+    let mut spec = manifest.map(|manifest| manifest.spec).unwrap_or_default();
+    if !caller.may(state, Permission::ReadSessionVariables(record)) {
+        for variable in &mut spec.env {
+            variable.value.clear();
+        }
+    }
     let own = &record.options.chosen.program.env;
     api::SessionProgram {
         image: spec.base_image,
@@ -297,6 +306,7 @@ pub(super) fn program(record: &record::Session) -> api::SessionProgram {
             })
             .map(|variable| (variable.name, variable.value))
             .collect(),
+        secrets: record.options.chosen.program.secrets.clone(),
     }
 }
 

@@ -179,7 +179,7 @@ pub(super) async fn get(
     if is_guest {
         body = for_guest(body);
     } else {
-        body.program = Some(program(record));
+        body.program = Some(program(snapshot.state(), &snapshot.caller, record));
         body.next = next_action(request.app(), snapshot.state(), &snapshot.caller, record);
     }
     Ok(response::record(

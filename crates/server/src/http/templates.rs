@@ -5,6 +5,7 @@
 
 pub(super) mod parameters;
 mod room;
+pub(super) mod variables;
 mod warnings;
 
 use std::sync::Arc;
@@ -229,6 +230,7 @@ async fn put_manifest(
             forbids_exec: spec.allow_exec == Some(false),
             saves: save_rules(spec)?.map(Box::new),
             icon: icon.map(Into::into),
+            secrets: variables::secrets_of(spec)?,
         },
     };
     let body = |template: &record::Template| {
@@ -563,9 +565,9 @@ pub(super) fn check_text(field: &str, text: &str) -> Result<()> {
     Ok(())
 }
 
-/// Converts a template without the secrets and the sizes that are not for the caller.
+/// Converts a template without the values and the sizes that are not for the caller.
 fn view_for_caller(snapshot: &ReadView, record: &record::Template) -> Option<api::Template> {
-    let mut shown = view(record, snapshot.may(Permission::ReadTemplateSecrets))?;
+    let mut shown = view(record, snapshot.may(Permission::ReadTemplateVariables))?;
     if let Some(user) = snapshot
         .caller
         .user()
@@ -612,10 +614,10 @@ pub(super) fn installation(state: &regent_state::State, template: &record::Templ
 }
 
 /// Converts a template. Returns `None` if the stored manifest cannot be parsed, which validation prevents.
-pub(super) fn view(record: &record::Template, shows_secrets: bool) -> Option<api::Template> {
+pub(super) fn view(record: &record::Template, shows_values: bool) -> Option<api::Template> {
     let mut manifest: Manifest = serde_json::from_str(&record.manifest.text).ok()?;
     manifest.spec.icon = record.settings.icon.as_deref().unwrap_or_default().into();
-    if !shows_secrets {
+    if !shows_values {
         manifest.spec.pod_template.clear();
         for variable in &mut manifest.spec.env {
             variable.value.clear();

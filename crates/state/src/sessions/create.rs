@@ -18,8 +18,10 @@ use crate::limits::{MAX_PLACED_AT_ONCE, MAX_WAITING, MAX_WAITING_EACH};
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::{Permission, has_limits, owner_may};
 use crate::record::{
-    Choices, Command, Manifest, Session, SessionHome, SessionOptions, SessionState, Tags, Template, User,
+    Choices, Command, Manifest, SecretOwner, Session, SessionHome, SessionOptions, SessionState, Tags,
+    Template, User,
 };
+use crate::secrets;
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
 use crate::txn::Txn;
@@ -53,6 +55,10 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         return Err(Rejection::Forbidden("only users can create sessions".to_owned()));
     }
     let user = &txn.state().require::<User>(&op.user)?.clone();
+    if !op.choices.program.secrets.is_empty() {
+        let owner = SecretOwner::User(user.id, user.name.clone());
+        txn.authorize(Permission::ManageSecrets(&owner))?;
+    }
     let template = &require_template(txn, &op.template, user)?;
     let options = Arc::new(resolve::options(template, user, &op.choices)?);
     let tags = op.tags.clone();
@@ -111,6 +117,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         drain_deadline: None,
     };
 
+    secrets::require_all(state, &session)?;
     let own_predecessor = replaced.as_deref().filter(|ended| ended.user_id == user.id);
     let home = claim::select(state, &session, user, own_predecessor)?;
     let disk = quota::check_disk(state, user, &session, &home)?;

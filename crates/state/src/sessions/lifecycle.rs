@@ -22,6 +22,7 @@ use crate::record::{
     Action, AfterStop, Command, Deadline, Exit, Files, History, Note, Payload, PreviousState, Reservation,
     Session, SessionState, Sleep, Timestamp,
 };
+use crate::secrets;
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
@@ -55,7 +56,7 @@ pub(super) enum EndCause<'a> {
 }
 
 /// Starts the next generation of a session on an agent. The session fails instead if its owner has lost access to the
-/// template or the agent. If its home has to be restored first, `transfers` calls this again afterwards.
+/// template or the agent, or if a secret is missing. If its home has to be restored first, `transfers` calls this again afterwards.
 pub(super) fn start_generation(
     txn: &mut Txn<'_>,
     mut session: Session,
@@ -63,7 +64,8 @@ pub(super) fn start_generation(
     command: CommandId,
     cause: StartCause<'_>,
 ) -> Arc<Session> {
-    if let Some(why) = exclusion(txn.state(), &session, Some(&agent)) {
+    let refusal = exclusion(txn.state(), &session, Some(&agent));
+    if let Some(why) = refusal.or_else(|| secrets::missing(txn.state(), &session)) {
         return end(txn, session, EndCause::Exited { failed: true }, &why);
     }
     if saves::moves::fetch(txn, &session, &agent) {
@@ -542,6 +544,9 @@ pub(super) fn wake_on(
         return hibernated(txn, session.clone(), sleep, &why);
     }
     if session.state.sleep() == Some(Sleep::Stopped) {
+        if let Some(why) = secrets::missing(txn.state(), session) {
+            return hibernated(txn, session.clone(), Sleep::Stopped, &why);
+        }
         if !can_resume_stopped(txn.state(), session, &agent) {
             remove_stopped_program(txn, session);
             return start_generation(txn, session.clone(), agent, command, StartCause::Woken(reason));
@@ -563,6 +568,10 @@ pub(super) fn wake_on(
 pub(super) fn can_resume_stopped(state: &State, session: &Session, agent: &AgentId) -> bool {
     // Another session may have its GPUs by now.
     if session.agent.as_ref() != Some(agent) || session.options.gpu > 0 {
+        return false;
+    }
+    // The agent has the values of the last start.
+    if !secrets::are_unchanged(state, session) {
         return false;
     }
     let saves = claim::Claim::of(state, session).saves(state);

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use regent_types::level::Since;
 use regent_types::{HomeName, Revision};
 use serde::{Deserialize, Serialize};
 
-use crate::record::{Audience, Labels, Reservation};
+use crate::record::{Audience, Labels, Reservation, SecretReferences};
 
 /// Settings that the creator of a session has chosen. Missing ones come from the template, also at each update.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
@@ -38,6 +39,9 @@ pub struct OwnProgram {
     pub env: Vec<String>,
     /// Names of parameters.
     pub parameters: Vec<String>,
+    /// Variables from secrets of the owner.
+    #[serde(with = "Since::<2>")]
+    pub secrets: SecretReferences,
 }
 
 /// Amounts that a size or a user sets. CPU is in thousandths of a core, memory and disk space are in bytes.
@@ -103,6 +107,9 @@ pub struct SessionOptions {
     pub binds_home: bool,
     /// Limit of disk space in bytes.
     pub disk: Option<u64>,
+    /// Variables from secrets of its template, without those that its creator has replaced.
+    #[serde(with = "Since::<2>")]
+    pub template_secrets: SecretReferences,
 }
 
 impl SessionOptions {

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use regent_types::session::SessionState as StateKind;
 use regent_types::{
-    AgentId, CommandId, FencingToken, Revision, SessionId, SessionName, StartId, TemplateName, UserId,
-    UserName,
+    AgentId, CommandId, FencingToken, Revision, SecretName, SessionId, SessionName, StartId, TemplateName,
+    UserId, UserName,
 };
 
 use super::tags::Tags;
@@ -127,10 +127,13 @@ impl Session {
         let labels = placement.labels.iter().chain(&options.chosen.placement.labels);
         let labels = labels.flat_map(|(key, value)| [key, value]);
         let guests = options.shared_with.iter();
+        let secrets = &options.chosen.program.secrets;
         let texts = (labels.chain(&placement.platform).chain(&placement.region))
             .chain(&options.chosen.program.env)
+            .chain(secrets.keys())
             .chain(guests.clone().flat_map(|guests| &guests.groups))
             .map(String::as_str)
+            .chain(secrets.values().map(SecretName::as_str))
             .chain(guests.flat_map(|guests| guests.users.keys().map(UserName::as_str)));
         let texts: usize = texts.map(|text| size_of::<[u64; 3]>() + text.len()).sum();
         (self.manifest.text.len() + self.tags.bytes() + texts) as u64

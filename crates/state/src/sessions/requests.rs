@@ -18,6 +18,7 @@ use crate::record::{
     Action, AfterStop, Audience, Command, CommandState, Payload, Session, SessionOptions, SessionState,
     Sleep, Tags, User,
 };
+use crate::secrets;
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
 use crate::txn::Txn;
@@ -169,6 +170,7 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     let is_manual = !txn.may(Permission::ActAsCluster);
     if is_manual {
         require_admitted(txn.state(), &session, Some(&agent))?;
+        secrets::require_all(txn.state(), &session)?;
         if txn.state().agent(&agent).is_some_and(|agent| agent.is_broken()) {
             return Err(wrong_state(
                 &session,

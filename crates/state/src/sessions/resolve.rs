@@ -99,6 +99,9 @@ fn defaults(template: &Template, owner: &User, chosen: &Choices) -> SessionOptio
     let writes_as_member = writable_folders
         .iter()
         .any(|name| settings.folders.get(name) != Some(&Writers::All));
+    let own = &chosen.program;
+    let mut template_secrets = settings.secrets.clone();
+    template_secrets.retain(|variable, _| !own.env.contains(variable) && !own.secrets.contains_key(variable));
     SessionOptions {
         chosen: chosen.clone(),
         template_version: template.version,
@@ -124,6 +127,7 @@ fn defaults(template: &Template, owner: &User, chosen: &Choices) -> SessionOptio
         lock_id: template.lock_id(),
         binds_home: template.binds_homes(),
         disk: settings.disk,
+        template_secrets,
     }
 }
 

@@ -23,6 +23,7 @@ use crate::commands;
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::record::{Action, AfterStop, Command, Isolation, Session, SessionState, SessionTimer, Sleep};
+use crate::secrets;
 use crate::state::State;
 use crate::txn::Txn;
 
@@ -75,6 +76,9 @@ pub(crate) fn wake(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     }
     state.require_absent::<Command>(&op.command)?;
     require_admitted(state, &session, session.agent.as_ref())?;
+    if session.state.sleep() == Some(Sleep::Stopped) {
+        secrets::require_all(state, &session)?;
+    }
     if session.waits_for_room() {
         return Ok(outcome(txn, session, op));
     }

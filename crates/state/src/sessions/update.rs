@@ -15,6 +15,7 @@ use crate::homes::claim;
 use crate::outcome::{Applied, Rejection, check_revision};
 use crate::policy::{Permission, may_use_size};
 use crate::record::{Choices, Manifest, OwnProgram, Resources, Session, SessionOptions, Template, User};
+use crate::secrets;
 use crate::txn::Txn;
 
 /// Arguments of [`Operation::UpdateSession`](crate::Operation::UpdateSession).
@@ -65,6 +66,7 @@ pub(crate) fn update(txn: &mut Txn<'_>, op: &UpdateSession) -> Applied {
     Arc::make_mut(&mut session.options).disk = quota::check_disk(state, owner, &session, &home)?;
     let agent = requests::find_room(state, &session, &home)?;
     requests::require_admitted(state, &session, Some(&agent))?;
+    secrets::require_all(state, &session)?;
     requests::make_room(txn, &session)?;
 
     requests::count_manual_restart(&mut session);

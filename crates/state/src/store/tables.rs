@@ -1,11 +1,12 @@
 //! The list of all tables and of all kinds of events.
 //!
 //! Snapshots, change sets, events, results and time corrections follow from these lists. Their positions are stored, so lines
-//! are only appended. A new line begins with `#[serde(serialize_with = ...)]`, which names its [level](regent_types::level).
+//! are only appended. A new line begins with an attribute that names its [level](regent_types::level).
 
 use std::sync::Arc;
 
 use imbl::OrdMap;
+use regent_types::level::Since;
 use regent_types::{Code, Revision};
 use serde::{Deserialize, Serialize};
 
@@ -18,7 +19,7 @@ use crate::usage::NewUsage;
 
 /// Declares the tables. Each line is `Kind(Type) in table [, getter]: "noun", error code [, index update];`.
 macro_rules! tables {
-    ($($(#[$since:meta])* $kind:ident($type:ty) in $table:ident $(, $get:ident)?: $noun:literal, $code:ident $(, $index:path)?;)*) => {
+    ($($(#[since($since:literal, $unit_since:literal)])? $kind:ident($type:ty) in $table:ident $(, $get:ident)?: $noun:literal, $code:ident $(, $index:path)?;)*) => {
         /// All tables. Cheap to clone.
         #[derive(Debug, Clone, Default, PartialEq, Eq)]
         pub struct Tables {
@@ -29,20 +30,20 @@ macro_rules! tables {
         #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
         #[allow(missing_docs, reason = "the names say everything")]
         pub enum AnyRecord {
-            $($(#[$since])* $kind(Arc<$type>),)*
+            $($(#[serde(serialize_with = $since)])? $kind(Arc<$type>),)*
         }
 
         /// The key of a record of any table.
         #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         pub(crate) enum AnyKey {
-            $($(#[$since])* $kind(<$type as Record>::Key),)*
+            $($(#[serde(serialize_with = $since)])? $kind(<$type as Record>::Key),)*
         }
 
         /// Identifies a table.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
         #[allow(missing_docs, reason = "the names say everything")]
         pub enum RecordKind {
-            $($kind,)*
+            $($(#[serde(serialize_with = $unit_since)])? $kind,)*
         }
 
         impl Tables {
@@ -189,6 +190,8 @@ tables! {
     Saves(record::Saves) in all_saves, saves: "snapshot", SnapshotNotFound, Indexes::change_saves;
     Repository(record::Repository) in repositories, repository: "repository", Internal;
     Origin(record::Origin) in origins, origin: "reserved session name", Internal, Indexes::change_origin;
+    #[since("Since::<2>::variant", "Since::<2>::unit_variant")]
+    Secret(record::Secret) in secrets, secret: "secret", SecretNotFound;
 }
 
 /// Declares the kinds of events. Each line is `Kind = "name" [removal],`.
@@ -318,16 +321,25 @@ event_kinds! {
     ClusterDefaultQuotaSet = "cluster.default_quota_set",
     /// A login was renewed, or can no longer be renewed. The reason says which.
     TokenUpdated = "token.updated",
+    /// The secret was created, or has a new value.
+    #[serde(serialize_with = "Since::<2>::unit_variant")]
+    SecretSet = "secret.set",
+    #[serde(serialize_with = "Since::<2>::unit_variant")]
+    SecretDeleted = "secret.deleted" removal,
 }
 
 impl AnyRecord {
-    /// Returns the record without the parts that events omit: icons are large, and manifests also contain secrets.
+    /// Returns the record without the parts that events omit: icons and manifests are large, and the values of variables and
+    /// secrets are private.
     pub(crate) fn for_event(mut self) -> Self {
         if let Self::Session(session) = &mut self {
             *session = Arc::new(session.without_manifest());
         }
         if let Self::Template(template) = &mut self {
             Arc::make_mut(template).settings.icon = None;
+        }
+        if let Self::Secret(secret) = &mut self {
+            *secret = Arc::new(secret.without_value());
         }
         self
     }

@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use arcstr::ArcStr;
+use regent_types::level::Since;
 use regent_types::template::{HibernateMode, ManifestSpec, Network};
 use regent_types::{Revision, TemplateName};
 use serde::{Deserialize, Serialize};
 
-use crate::record::{Audience, HostLostPolicy, Placement, Resources, RestartPolicy, Sleep};
+use crate::record::{Audience, HostLostPolicy, Placement, Resources, RestartPolicy, SecretReferences, Sleep};
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
 
@@ -141,6 +142,9 @@ pub struct TemplateSettings {
     pub sizes: Vec<Size>,
     /// Shared folders by name.
     pub folders: BTreeMap<String, Writers>,
+    /// Variables from secrets of templates.
+    #[serde(with = "Since::<2>")]
+    pub secrets: SecretReferences,
 }
 
 impl TemplateSettings {

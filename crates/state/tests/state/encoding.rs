@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use regent_state::{CodecError, FIRST_LEVEL, State, StateDecoder, decode_applied, encode_applied};
+use regent_state::{CodecError, State, StateDecoder, decode_applied, encode_applied, supported_level};
 
 use crate::harness::world::{World, bytes};
 
@@ -127,6 +127,9 @@ default-quota sessions=2 cpu=1000 memory=1Gi
 renew-login t2
 end-renewal t2
 refuse-copy dev3 boots=b,a
+raise-level 2
+secret key
+delete-secret key
 ";
 
 #[test]
@@ -134,8 +137,14 @@ fn story_contains_each_operation() {
     let mut world = World::new();
     STORY.lines().for_each(|line| drop(world.step(line)));
     world.verify();
-    let golden = include_str!("../golden/level-1.txt").lines();
+    let path = format!(
+        "{}/tests/golden/level-{}.txt",
+        env!("CARGO_MANIFEST_DIR"),
+        supported_level()
+    );
+    let golden = std::fs::read_to_string(path).unwrap();
     let mut missing: BTreeSet<&str> = golden
+        .lines()
         .filter_map(|line| line.strip_prefix("bytes Operation::")?.split(' ').next())
         .collect();
     assert!(missing.contains("InitCluster"));
@@ -145,7 +154,7 @@ fn story_contains_each_operation() {
     }
     assert_eq!(missing, BTreeSet::new());
     for applied in world.outcomes() {
-        let bytes = encode_applied(FIRST_LEVEL, applied).unwrap();
+        let bytes = encode_applied(supported_level(), applied).unwrap();
         assert_eq!(&decode_applied(&bytes).unwrap(), applied);
     }
 }

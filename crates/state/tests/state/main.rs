@@ -17,6 +17,7 @@ mod reservations;
 mod restore;
 mod restored;
 mod saves;
+mod secrets;
 mod set_up;
 mod sizes;
 mod sleep;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use regent_types::template::{ManifestEnv, ManifestSpec, Parameter};
 
+use super::variables::check_name;
 use super::{check_count, check_text};
 use crate::api::error::{ApiError, Result};
 
@@ -16,21 +17,7 @@ pub(super) fn check(spec: &ManifestSpec) -> Result<()> {
     for (n, parameter) in spec.parameters.iter().enumerate() {
         let name = &parameter.name;
         let field = |key| format!("spec.parameters[{n}].{key}");
-        check_text(&field("name"), name)?;
-        if !name.starts_with(|c: char| !c.is_ascii_digit())
-            || name.contains(|c: char| !c.is_ascii_alphanumeric() && c != '_')
-        {
-            return Err(ApiError::field(
-                field("name"),
-                "must be the name of a variable, such as GIT_BRANCH",
-            ));
-        }
-        if name.starts_with("REGENT_") || ["HOME", "PORT"].contains(&name.as_str()) {
-            return Err(ApiError::field(
-                field("name"),
-                "is set by Regent; choose another name",
-            ));
-        }
+        check_name(&field("name"), name)?;
         if !names.insert(name) {
             return Err(ApiError::field(
                 field("name"),
@@ -86,7 +73,7 @@ pub(in crate::http) fn apply(spec: &mut ManifestSpec, values: &BTreeMap<String, 
                 "must not refer to another variable with $(NAME)",
             ));
         }
-        spec.env.push(ManifestEnv { name, value });
+        spec.env.push(ManifestEnv::plain(name, value));
     }
     Ok(())
 }

@@ -50,8 +50,10 @@ GET /sessions | | | shows $session
 GET /sessions?user=$user | `?user=` | | shows $session
 POST /sessions | | {"template":"sleep","user":"$user","whenFull":"queue"}
 POST /sessions | template reserved for the owner | {"template":"$reserved","whenFull":"queue"}
+POST /sessions | with a secret of the owner | {"template":"sleep","user":"$user","secrets":{"A":"$secret"},"whenFull":"queue"}
 GET /sessions/$session
 GET /sessions/$closed | variables of the template | | shows hunter2
+GET /sessions/$session | values of its own variables | | shows hunter2
 PATCH /sessions/$session | | {"tags":["a"]}
 DELETE /sessions/$session
 POST /sessions/$session/restart
@@ -146,6 +148,12 @@ GET /templates/$template | values of variables | | shows hunter2
 POST /templates | | {"metadata":{"name":"$template"},"spec":{"command":["true"]}}
 PUT /templates/$template | | {"metadata":{"name":"$template"},"spec":{"command":["true"]}}
 DELETE /templates/$template | | | ends
+GET /secrets | those of the owner | | shows $secret
+GET /secrets?scope=templates | `?scope=templates`
+PUT /secrets/any | for the caller | {"value":"a"}
+PUT /secrets/any?scope=templates | `?scope=templates` | {"value":"a"}
+DELETE /secrets/any | of the caller | | 404
+DELETE /secrets/any?scope=templates | `?scope=templates` | | 404
 GET /users | | | shows $user
 POST /users | | {"username":"$user","password":"$password"}
 PUT /users/$user/quota | | {}
@@ -168,6 +176,7 @@ GET /events?after=$start&kinds=template,command | of commands | | shows $command
 GET /events?after=$start&kinds=template,lease | of leases | | shows $lease
 GET /events?after=$start&kinds=template,lease | of lease prefixes | | shows $prefix
 GET /events?after=$start&kinds=template,user | of users | | shows $user
+GET /events?after=$start&kinds=template,secret | of secrets | | shows $secret
 GET /events?after=$start&kinds=template,token | of tokens | | shows $token
 GET /events?after=$start&kinds=template,provider | of identity providers | | shows $provider
 GET /events?after=$start&kinds=template | of templates | | shows $template
@@ -354,12 +363,18 @@ impl Records {
 
         let owner = node.user(&user, "user").await;
         let token = post("/tokens", json!({ "user": user })).await;
+        let secret = format!("secret{number}");
+        owner
+            .put(&format!("/api/v1/secrets/{secret}"), json!({ "value": "a" }))
+            .await
+            .is(201);
         let connection = node.idle_agent(&agent).await;
         post("/agents/register", json!({ "agentId": agent, "region": agent })).await;
         let key = post(&format!("/agents/{agent}/token"), Value::Null).await;
         for (name, region) in [(&session, &*agent), (&ended, "nowhere")] {
             let body = json!({
                 "name": name, "user": user, "template": "sleep", "placement": { "region": region }, "whenFull": "queue",
+                "env": { "A": "hunter2" },
             });
             post("/sessions", body).await;
         }
@@ -412,6 +427,7 @@ impl Records {
             ("$session", session),
             ("$ended", ended),
             ("$lease", lease),
+            ("$secret", secret),
             ("$prefix", prefix),
             ("$template", template),
             ("$token", text(&token["id"])),

@@ -73,6 +73,7 @@ fn record(record: &AnyRecord) -> String {
                 r.id, r.folder
             )
         }
+        AnyRecord::Secret(r) => format!("secret {}", regent_state::Record::subject(&**r)),
         AnyRecord::Origin(r) => format!("origin {}", r.name),
         AnyRecord::Repository(r) => format!("repository {}", r.id),
         AnyRecord::Agent(r) => agent(r),

@@ -14,11 +14,11 @@ use regent_state::operation::{
     AdmitMember, AgentConnected, AuditedRequest, Campaign, CommandReport, CreateCommand, CreateSession,
     CreateToken, CreateUser, HomePath, InitCluster, JobResult, LinkAccounts, LinkedUsers, NameClaim,
     OutcomeDetails, PatchSession, PutTemplate, RegisterAgent, ReportJob, ReportSession, ReportedHome,
-    ReportedSession, ReportedStart, ReportedState, SaveRequest, SessionOperation, UpdateSession,
+    ReportedSession, ReportedStart, ReportedState, SaveRequest, SessionOperation, SetSecret, UpdateSession,
 };
 use regent_state::record::{
-    Audience, Capabilities, Capacity, Disk, Isolation, Labels, Manifest, Needs, OwnProgram, Payload, Quota,
-    RecoveryKey, RepositorySize, Role, Scheduling, Store, Subject, TemplateKind, WaiterLocation,
+    Audience, Capabilities, Capacity, Disk, Isolation, Labels, Manifest, Needs, Payload, Quota, RecoveryKey,
+    RepositorySize, Role, Scheduling, SecretValue, Store, Subject, TemplateKind, WaiterLocation,
 };
 use regent_state::{Caller, Idempotency, Leadership, Operation, Permission, policy};
 use regent_types::save::Duty;
@@ -1212,7 +1212,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 request: action(),
                 manifest: template.map_or_else(|| manifest("{}"), |template| template.manifest.clone()),
                 based_on: step.number("based-on").map_or(current, Revision),
-                program: OwnProgram::default(),
+                program: settings::choices(step).program,
                 size: step.raw("size").map(str::to_owned),
                 resources: settings::resources(step),
             };
@@ -1497,6 +1497,14 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             };
             (Operation::SignIn(Box::new(op)), true)
         }
+        "secret" => {
+            let op = SetSecret {
+                key: settings::secret_key(state, step),
+                value: SecretValue(step.text("value", "a")),
+            };
+            (Operation::SetSecret(op), false)
+        }
+        "delete-secret" => (Operation::DeleteSecret(settings::secret_key(state, step)), false),
         "reserve-no-more" => (Operation::DeleteLeasePrefix { prefix: lease(step) }, false),
         "revoke-lease" => (
             Operation::RevokeLease {

@@ -1,10 +1,12 @@
 //! Parses the settings of templates and the choices for sessions.
 
+use regent_state::State;
 use regent_state::record::{
-    Choices, HostLostPolicy, Placement, Resources, RestartPolicy, SaveRules, Size, TemplateSettings, Writers,
+    Choices, HostLostPolicy, OwnProgram, Placement, Resources, RestartPolicy, SaveRules, SecretKey,
+    SecretOwner, SecretReferences, Size, TemplateSettings, Writers,
 };
 
-use super::{Step, audience, labels};
+use super::{Step, audience, labels, user};
 
 /// Parses a template, with `sizes=SIZE/SIZE` and `folders=NAME:GROUP,NAME:*`.
 pub(super) fn template(step: &Step<'_>) -> TemplateSettings {
@@ -35,6 +37,7 @@ pub(super) fn template(step: &Step<'_>) -> TemplateSettings {
         placement: placement(step),
         sizes: step.text("sizes", "").split_terminator('/').map(size).collect(),
         folders: folders.collect(),
+        secrets: references(step),
         ..TemplateSettings::default()
     }
 }
@@ -72,8 +75,29 @@ pub(super) fn choices(step: &Step<'_>) -> Choices {
             .then_some(HostLostPolicy::Replace)
             .or(step.flag("restore").then_some(HostLostPolicy::Restore)),
         exclusive: step.flag("exclusive").then_some(true),
-        ..Choices::default()
+        program: OwnProgram {
+            env: step.raw("env").into_iter().map(str::to_owned).collect(),
+            secrets: references(step),
+            ..OwnProgram::default()
+        },
     }
+}
+
+/// Parses `secrets=VARIABLE:NAME,VARIABLE:NAME`.
+fn references(step: &Step<'_>) -> SecretReferences {
+    let pairs = labels(step.raw("secrets")).into_iter();
+    pairs
+        .map(|(variable, name)| (variable, name.parse().unwrap()))
+        .collect()
+}
+
+/// Parses the name of a secret. It belongs to `user=NAME`, or else to the templates.
+pub(super) fn secret_key(state: &State, step: &Step<'_>) -> SecretKey {
+    let owner = match step.raw("user").map(user) {
+        Some(name) => SecretOwner::User(state.user(&name).unwrap().id, name),
+        None => SecretOwner::Templates,
+    };
+    owner.key(&step.arg(0).parse().unwrap())
 }
 
 pub(super) fn resources(step: &Step<'_>) -> Resources {
