@@ -110,6 +110,7 @@ async fn sandboxed_sessions_have_programs_files_and_terminals() {
     scenarios.agent = AgentId::new("sandbox").unwrap();
     dev.agent_online(&scenarios.agent).await;
     assert_eq!(dev.json(&["agent", "get", "sandbox"])["isolation"], "sandbox");
+    scenarios.secrets_become_variables().await;
     scenarios
         .start("who", "exec sleep 1000", SessionState::Running)
         .await;

@@ -55,6 +55,7 @@ mod rest;
 #[cfg(feature = "testing")]
 mod rule_panics;
 mod saves;
+mod secrets;
 mod session_access;
 mod session_activity;
 mod session_clients;

@@ -102,6 +102,9 @@ pub(crate) enum Command {
     /// Stream cluster events.
     #[command(alias = "event")]
     Events(commands::events::EventsArgs),
+    /// Manage secrets, which sessions get as variables.
+    #[command(subcommand, alias = "secrets")]
+    Secret(commands::secret::Command),
     /// Manage users and their quotas.
     #[command(subcommand, alias = "users")]
     User(commands::user::Command),

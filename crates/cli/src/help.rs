@@ -17,6 +17,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
             "context",
             "session",
             "home",
+            "secret",
             "ssh",
             "ssh-config",
         ],

@@ -132,6 +132,7 @@ async fn send_request(command: Command, global: &GlobalOptions) -> anyhow::Resul
         Command::Lease(command) => lease::run(&client, command, format).await,
         Command::Template(command) => commands::template::run(&client, command, format).await,
         Command::Cluster(command) => cluster::run(&client, command, format).await,
+        Command::Secret(command) => commands::secret::run(&client, command, format).await,
         Command::User(command) => commands::user::run(&client, command, format).await,
         Command::Token(command) => commands::token::run(&client, command, format).await,
         Command::Provider(command) => commands::provider::run(&client, command, format).await,

@@ -92,6 +92,7 @@ mod raw;
 mod request;
 mod retries;
 mod saves;
+mod secrets;
 mod send;
 mod sessions;
 mod set_up;

@@ -208,6 +208,7 @@ pub(crate) async fn logs_survive_failures(target: &impl Target) {
     let mut scenarios = session_scenarios(target).await;
     scenarios.usage_is_measured().await;
     scenarios.restarts_keep_the_home("/config").await;
+    scenarios.secrets_become_variables().await;
     scenarios.log_has_the_bytes_of_the_program().await;
     scenarios.failed_session_shows_its_last_output().await;
     scenarios.followed_log_survives_wake_and_failures(2).await;

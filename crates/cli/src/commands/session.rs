@@ -11,7 +11,7 @@ use regent_types::session::{
     CreateSession, HostLostPolicy, OpenSession, PatchSession, Placement, Resources, RestartPolicy,
     RestartSession, Session, SessionState, ShareSession,
 };
-use regent_types::{AgentId, Code, Cpu, HomeName, Memory, SessionName, TemplateName, UserName};
+use regent_types::{AgentId, Code, Cpu, HomeName, Memory, SecretName, SessionName, TemplateName, UserName};
 
 use super::copy::{self, COPY_HELP, CopyArgs};
 use super::exec::{EXEC_HELP, ExecArgs};
@@ -204,9 +204,12 @@ pub(crate) struct CreateArgs {
     /// Name of the session [default: generated]. If you already have a live session of this name, it is used.
     #[arg(long)]
     name: Option<SessionName>,
-    /// Environment variable; repeatable. Only you and operators can read its value.
+    /// Environment variable; repeatable. For keys and passwords, use --secret.
     #[arg(long, value_name = "NAME=VALUE", value_parser = pair)]
     env: Vec<(String, String)>,
+    /// Environment variable that gets the value of one of your secrets; repeatable. See `regent secret set`.
+    #[arg(long = "secret", value_name = "VARIABLE=NAME", value_parser = secret_reference)]
+    secrets: Vec<(String, SecretName)>,
     /// Value for a parameter of the template; repeatable. `regent template get` shows the parameters.
     #[arg(long = "param", value_name = "NAME=VALUE", value_parser = pair)]
     parameters: Vec<(String, String)>,
@@ -468,17 +471,15 @@ async fn create_or_find(client: &Client, request: &CreateSession) -> anyhow::Res
         .name
         .as_ref()
         .context("only named sessions can exist already")?;
-    let owner = match &request.user {
-        Some(user) => user.clone(),
-        None => client.me().await?.username,
-    };
+    let caller = client.me().await?.username;
+    let owner = request.user.clone().unwrap_or(caller.clone());
     match client.session(name).await {
         // Operators can read the sessions of others, and an ending one may belong to a deleted user of the same name.
         Ok(found)
             if (&found.user, &found.template) == (&owner, &request.template)
                 && !(found.state.is_final() || found.state == SessionState::Terminating) =>
         {
-            require_same_settings(request, &found)?;
+            require_same_settings(request, &found, &caller)?;
             if !request.placement.is_empty() {
                 output::note(&format!(
                     "session {name} already exists; --platform, --region and --label do not move it"
@@ -491,14 +492,22 @@ async fn create_or_find(client: &Client, request: &CreateSession) -> anyhow::Res
 }
 
 /// Fails if a request names a setting that the existing session lacks, and says how to change it.
-fn require_same_settings(request: &CreateSession, found: &Session) -> anyhow::Result<()> {
+fn require_same_settings(request: &CreateSession, found: &Session, caller: &UserName) -> anyhow::Result<()> {
     fn agrees<T: PartialEq + Copy>(wanted: Option<T>, actual: Option<T>) -> bool {
         wanted.is_none() || wanted == actual
     }
     let name = &found.name;
     let program = found.program.as_ref();
-    let has_variable =
-        |(key, value): (&String, &String)| program.is_none_or(|p| p.env.get(key) == Some(value));
+    // Only the owner sees the values.
+    let has_variable = |(key, wanted): (&String, &String)| {
+        program.is_none_or(|p| {
+            p.env
+                .get(key)
+                .is_some_and(|value| value == wanted || found.user != *caller)
+        })
+    };
+    let has_secret =
+        |(key, name): (&String, &SecretName)| program.is_none_or(|p| p.secrets.get(key) == Some(name));
 
     let is_same_home = match (&request.home, request.persistent_home) {
         (Some(home), _) => found.home.as_ref() == Some(home),
@@ -513,6 +522,7 @@ fn require_same_settings(request: &CreateSession, found: &Session) -> anyhow::Re
     );
     anyhow::ensure!(
         request.env.iter().all(has_variable)
+            && request.secrets.iter().all(has_secret)
             && program.is_none_or(|p| agrees(request.image.as_ref(), Some(&p.image)))
             && program.is_none_or(|p| agrees(request.args.as_ref(), Some(&p.args))),
         "session {name} already exists with other variables, arguments or another image; choose another name"
@@ -541,12 +551,21 @@ fn require_same_settings(request: &CreateSession, found: &Session) -> anyhow::Re
     Ok(())
 }
 
+fn secret_reference(text: &str) -> Result<(String, SecretName), String> {
+    let (variable, name) = text
+        .split_once('=')
+        .ok_or("expected a variable and the name of a secret, such as OPENAI_API_KEY=openai")?;
+    let name = SecretName::new(name).map_err(|error| error.to_string())?;
+    Ok((variable.to_owned(), name))
+}
+
 fn body(create: CreateArgs) -> CreateSession {
     let mut body = CreateSession::new(create.template);
     body.name = create.name;
     body.image = create.image;
     body.args = (!create.args.is_empty()).then_some(create.args);
     body.env = create.env.into_iter().collect();
+    body.secrets = create.secrets.into_iter().collect();
     body.parameters = create.parameters.into_iter().collect();
     body.user = create.user;
     body.resources = create.amounts.resources();

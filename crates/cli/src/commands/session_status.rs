@@ -201,6 +201,7 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
             "Command",
             program.map(|program| [&*program.command, &*program.args].concat().join(" ")),
         ),
+        ("Secrets", program.map(secrets)),
         (
             "Health check",
             program
@@ -220,6 +221,14 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
         ("CPU limit", reported("cpuLimit")),
         ("Memory limit", reported("memoryLimit")),
     ]
+}
+
+fn secrets(program: &regent_types::session::SessionProgram) -> String {
+    let references = program
+        .secrets
+        .iter()
+        .map(|(variable, name)| format!("{variable}={name}"));
+    references.collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the rest of a description: policies, files and guests.

@@ -5,6 +5,7 @@ mod logs;
 mod odd_inputs;
 mod programs;
 mod restart;
+mod secrets;
 mod terminal;
 mod usage;
 

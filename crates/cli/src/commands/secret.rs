@@ -1,0 +1,115 @@
+//! `regent secret`: values that sessions get as variables. No argument takes a value, because others can see arguments.
+
+use std::io::{self, IsTerminal as _, Read as _};
+
+use anyhow::Context as _;
+use clap::Subcommand;
+use regent_client::Client;
+use regent_types::SecretName;
+use regent_types::secret::{Secret, SecretScope};
+
+use crate::output::{self, Format};
+
+/// Bytes of the input that are read. Nodes refuse far less, and name their limit.
+const MAX_INPUT_BYTES: u64 = 64 << 10;
+
+const SET_HELP: &str = "\
+A value of one line loses its final line break. No command shows a value again.
+
+Examples:
+  regent secret set openai                                     Type or paste the value
+  regent secret set deploy-key < id_ed25519                    Read it from a file
+  regent session create demo --secret OPENAI_API_KEY=openai    Use it as a variable";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Create a secret or replace its value, from standard input.
+    #[command(after_help = SET_HELP)]
+    Set {
+        /// Name of the secret.
+        name: SecretName,
+        #[command(flatten)]
+        scope: ScopeArgs,
+    },
+    /// List secrets without their values.
+    List {
+        #[command(flatten)]
+        scope: ScopeArgs,
+    },
+    /// Delete a secret. Sessions that use it keep running, but cannot start again.
+    Delete {
+        /// Name of the secret.
+        name: SecretName,
+        #[command(flatten)]
+        scope: ScopeArgs,
+    },
+}
+
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(crate) struct ScopeArgs {
+    /// Use the secrets of templates in place of your own; requires the role operator.
+    #[arg(long)]
+    for_templates: bool,
+}
+
+impl From<ScopeArgs> for SecretScope {
+    fn from(args: ScopeArgs) -> Self {
+        if args.for_templates {
+            Self::Templates
+        } else {
+            Self::User
+        }
+    }
+}
+
+const COLUMNS: [&str; 2] = ["NAME", "UPDATED AT"];
+
+fn row(secret: &Secret) -> Vec<String> {
+    vec![secret.name.to_string(), secret.updated_at.to_string()]
+}
+
+/// Sends the request and prints the response.
+pub(crate) async fn run(client: &Client, command: Command, format: Format) -> anyhow::Result<()> {
+    match command {
+        Command::Set { name, scope } => {
+            let secret = client.set_secret(scope.into(), &name, read_value(&name)?).await?;
+            output::record(format, &secret, &COLUMNS, row)?;
+            output::note("sessions get this value at their next start");
+            Ok(())
+        }
+        Command::List { scope } => {
+            output::records(format, &client.all_secrets(scope.into()).await?, &COLUMNS, row)
+        }
+        Command::Delete { name, scope } => Ok(client.delete_secret(scope.into(), &name).await?),
+    }
+}
+
+fn read_value(name: &SecretName) -> anyhow::Result<String> {
+    if io::stdin().is_terminal() {
+        return rpassword::prompt_password(format!("Value of {name}, in one line: "))
+            .context("cannot read the value from the terminal; pipe it into the command");
+    }
+    let text = io::read_to_string(io::stdin().take(MAX_INPUT_BYTES))
+        .context("cannot read the value as text; encode binary data with base64")?;
+    Ok(without_final_break(&text).to_owned())
+}
+
+/// Removes the line break that `echo` adds. A longer text keeps it, because programs reject a private key without it.
+fn without_final_break(text: &str) -> &str {
+    match text.strip_suffix('\n') {
+        Some(line) if !line.contains('\n') => line.strip_suffix('\r').unwrap_or(line),
+        Some(_) | None => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_single_line_loses_its_line_break() {
+        for (input, value) in [("a\n", "a"), ("a\r\n", "a"), (" a ", " a "), ("a\nb\n", "a\nb\n")] {
+            assert_eq!(without_final_break(input), value);
+        }
+    }
+}

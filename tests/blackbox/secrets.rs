@@ -1,0 +1,95 @@
+//! Secrets reach the programs of sessions, and nothing else. The tests of `state` have their rules.
+
+use std::fs;
+
+use regent_harness::sessions::Scenarios;
+use regent_harness::{Dev, unpack};
+use serde_json::json;
+
+use crate::homes::run;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn program_gets_the_current_value_at_each_start() {
+    Scenarios::with_processes(Dev::single())
+        .secrets_become_variables()
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
+async fn value_is_in_no_response_log_or_bundle() {
+    const VALUE: &str = "hunter2";
+    let dev = Dev::start_with_env(&[], &[("REGENT_LOG", "debug")]);
+    let api = dev.api(1);
+    let mut seen = Vec::new();
+    for path in ["secrets/own", "secrets/shared?scope=templates"] {
+        seen.push(api.put(path, json!({ "value": VALUE })).await.ok(201).to_string());
+        for invalid in [
+            json!(VALUE),
+            json!({ VALUE: 1 }),
+            json!({ "value": format!("{VALUE}\0") }),
+        ] {
+            seen.push(api.put(path, invalid).await.ok(400).to_string());
+        }
+    }
+    let spec = json!({ "command": ["sleep", "600"], "env": [{ "name": "SHARED", "secret": "shared" }] });
+    let template = json!({ "metadata": { "name": "keyed" }, "spec": spec });
+    seen.push(api.post("templates", template).await.ok(201).to_string());
+    run(&dev, "session create keyed --name s --secret OWN=own --wait");
+    let inside = dev.cli_output(&["session", "exec", "s", "--", "sh", "-c", "echo $OWN $SHARED"]);
+    assert_eq!(inside.trim_end(), format!("{VALUE} {VALUE}"));
+
+    let paths =
+        "secrets secrets?scope=templates templates sessions sessions/s sessions/s/timeline commands agents";
+    for path in paths.split(' ') {
+        seen.push(api.get(path).await.ok(200).to_string());
+    }
+    let bundle = dev.path().join("bundle.tar.gz");
+    dev.cli_output(&["debug", "--out", bundle.to_str().unwrap()]);
+    unpack(&bundle, dev.path());
+    let events = fs::read_to_string(dev.path().join("regent-debug/events.jsonl")).unwrap();
+    assert!(events.contains("secret.set"), "{events}");
+    seen.push(events);
+    seen.push(fs::read_to_string(dev.path().join("regent-debug/commands.json")).unwrap());
+
+    let files = fs::read_dir(dev.path())
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let logs = files.filter(|path| path.extension().is_some_and(|end| end == "log"));
+    let logs: String = logs.map(|path| fs::read_to_string(path).unwrap()).collect();
+    assert!(
+        logs.contains("command sent") && logs.contains("session started"),
+        "{logs}"
+    );
+    seen.push(logs);
+    for text in seen {
+        assert!(!text.contains(VALUE), "{text}");
+    }
+}
+
+/// A variable such as `LD_PRELOAD` would let a user read the secrets of a locked template.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
+async fn secret_is_no_way_around_the_rules_for_variables() {
+    let dev = Dev::single();
+    let api = dev.api(0);
+    api.put("secrets/own", json!({ "value": "a" })).await.ok(201);
+    let choice = json!([{ "name": "SIZE", "choices": ["small"], "default": "small" }]);
+    for (name, spec) in [
+        ("locked", json!({ "command": ["true"], "allowExec": false })),
+        ("menu", json!({ "command": ["true"], "parameters": choice })),
+    ] {
+        let template = json!({ "metadata": { "name": name }, "spec": spec });
+        api.post("templates", template).await.ok(201);
+    }
+    for (arguments, refusal) in [
+        ("locked --secret A=own", "`allowEnv` is false"),
+        ("menu --secret SIZE=own", "is a parameter"),
+        ("menu --secret REGENT_USER=own", "is set by Regent"),
+        ("menu --secret A=own --env A=b", "is also in `secrets`"),
+    ] {
+        let line = format!("session create {arguments}");
+        let error = dev.cli_error(&line.split(' ').collect::<Vec<_>>());
+        assert!(error.contains(refusal), "{line}: {error}");
+    }
+}
