@@ -14,6 +14,7 @@ import { Login } from './pages/login';
 import { Open } from './pages/open';
 import { Overview } from './pages/overview';
 import { Providers } from './pages/providers';
+import { Secrets } from './pages/secrets';
 import { SessionPage } from './pages/session';
 import { Sessions } from './pages/sessions';
 import { TemplatePage, Templates } from './pages/templates';
@@ -42,6 +43,7 @@ const PAGES: readonly PageInfo[] = [
   { name: 'new', title: 'Catalogue', page: Catalogue, visible: everyone },
   { name: 'sessions', title: 'Sessions', page: Sessions, record: SessionPage, visible: everyone },
   { name: 'homes', title: 'Homes', page: Homes, visible: everyone },
+  { name: 'secrets', title: 'Secrets', page: Secrets, visible: everyone },
   { name: 'templates', title: 'Templates', page: Templates, record: TemplatePage, visible: operators },
   { name: 'agents', title: 'Agents', page: Agents, record: AgentPage, visible: operators },
   { name: 'commands', title: 'Commands', page: Commands, visible: operators },

@@ -16,6 +16,7 @@ export type Lease = Schemas['Lease'];
 export type Member = Schemas['Member'];
 export type MetricSample = Schemas['MetricSample'];
 export type Problem = Schemas['Problem'];
+export type Secret = Schemas['Secret'];
 export type Provider = Schemas['IdentityProvider'];
 export type ProviderTest = Schemas['ProviderTest'];
 export type Quota = Schemas['Quota'];

@@ -5,6 +5,7 @@ import type { Home, Session, Template } from '../api/types';
 import { go, place, to } from '../router';
 import { useHomes } from '../state/homes';
 import { isOperator, user } from '../state/login';
+import { useSecrets } from '../state/secrets';
 import { DEFAULT_CPU, DEFAULT_MEMORY, resourcesOf, SizeField, TemplateIcon, titleOf } from '../template';
 import { quantity } from '../text';
 import { Field, Form } from '../ui/dialog';
@@ -35,6 +36,7 @@ function SessionForm({ template }: { template: Template }) {
   const onHostLost = spec.exclusive ? 'exclusive' : (spec.onHostLost ?? 'wait');
   const short = (amount: number) => `${Number(amount.toFixed(3))}`;
   const [variables, setVariables] = useState(1);
+  const secrets = useSecrets('user').secrets?.map((secret) => secret.name) ?? [];
   /** The page Homes links here with the name of a home. */
   const linked = place.value.query.get('home') ?? '';
   const [entered, setEntered] = useState<Record<string, string>>(linked ? { home: linked, persistentHome: 'yes' } : {});
@@ -144,6 +146,14 @@ function SessionForm({ template }: { template: Template }) {
                 <div class="columns">
                   <Field label={`Name of variable ${n + 1}`} name={`variable-${n}`} />
                   <Field label={`Value of variable ${n + 1}`} name={`value-${n}`} />
+                  {secrets.length > 0 && (
+                    <Field
+                      label={`Or secret for variable ${n + 1}`}
+                      name={`secret-${n}`}
+                      options={secrets}
+                      placeholder="none"
+                    />
+                  )}
                 </div>
               ))}
               <button type="button" onClick={() => setVariables(variables + 1)}>
@@ -219,8 +229,16 @@ export function bodyOf(
   parameters: Parameter[] = [],
 ): Record<string, unknown> {
   const env: Record<string, string> = {};
-  for (const [field, name] of Object.entries(values)) {
-    if (field.startsWith('variable-') && name) env[name] = values[field.replace('variable', 'value')] ?? '';
+  const secrets: Record<string, string> = {};
+  for (const [field, entered] of Object.entries(values)) {
+    if (!field.startsWith('variable-')) continue;
+    const value = values[field.replace('variable', 'value')] ?? '';
+    const secret = values[field.replace('variable', 'secret')];
+    const name = entered || secret;
+    if (!name) continue;
+    if (secret) secrets[name] = secret;
+    // The API refuses a variable that has both.
+    if (value || !secret) env[name] = value;
   }
   const given = (...fields: string[]) =>
     Object.fromEntries(fields.filter((field) => values[field]).map((field) => [field, values[field]]));
@@ -251,6 +269,7 @@ export function bodyOf(
     ...given('name', 'size', 'idleTimeout', 'maxSessionDuration', 'image', 'user', 'restart', 'home'),
     ...(values.onHostLost === 'exclusive' ? { exclusive: true } : given('onHostLost')),
     ...(Object.keys(env).length && { env }),
+    ...(Object.keys(secrets).length && { secrets }),
     ...(chosen.length && { parameters: Object.fromEntries(chosen) }),
     ...((values.region || labels.length) && { placement: { ...given('region'), labels: Object.fromEntries(labels) } }),
     ...(tags.length && { tags }),

@@ -1,9 +1,10 @@
 // The first tab of a session: how to reach it, what it uses, its settings, and what happened to it.
+import type { ComponentChildren } from 'preact';
 import { useEffect, useState } from 'preact/hooks';
 import { poll, send, stale } from '../api/client';
 import type { Session, SessionUsage, TimelineEntry } from '../api/types';
 import { go, to } from '../router';
-import { isOperator } from '../state/login';
+import { isOperator, user } from '../state/login';
 import { findTemplate, sizeOf, titleOf } from '../template';
 import { bytes, cores, quantity, withLocalTimes } from '../text';
 import { Chart } from '../ui/chart';
@@ -24,12 +25,22 @@ const ISOLATION: Record<string, string> = {
   container: 'container',
 };
 
+/** Returns the variables that the creator has set. The API gives their values only to the owner. */
+function variablesOf(session: Session | null): [string, ComponentChildren][] {
+  const { env = {}, secrets = {} } = session?.program ?? {};
+  const isOwn = session?.user === user.value?.username;
+  const facts: [string, ComponentChildren][] = [];
+  for (const [name, value] of Object.entries(env)) facts.push([name, isOwn ? <code>{value}</code> : 'hidden']);
+  for (const [name, secret] of Object.entries(secrets)) facts.push([name, `from secret ${secret}`]);
+  return facts;
+}
+
 /** `more` is the answer to `GET /sessions/{name}`, with fields that lists and events omit. */
 export function Details({ session, more }: { session: Session; more: Session | null }) {
   const isOwner = !isGuest(session);
   const isLive = !hasEnded(session);
   const ports = portsOf(session);
-  const environment = Object.entries(more?.program?.env ?? {});
+  const environment = variablesOf(more);
   const plainPorts = ports.filter((port) => !port.displayName || !isPage(port));
   return (
     <>
@@ -60,7 +71,7 @@ export function Details({ session, more }: { session: Session; more: Session | n
           <About session={session} more={more} />
           {environment.length > 0 && (
             <Panel title="Environment variables">
-              <Facts facts={environment.map(([name, value]) => [name, <code>{value}</code>])} />
+              <Facts facts={environment} />
             </Panel>
           )}
         </div>

@@ -22,6 +22,7 @@ export const PAGES = [
   'Catalogue',
   'Sessions',
   'Homes',
+  'Secrets',
   'Templates',
   'Agents',
   'Commands',

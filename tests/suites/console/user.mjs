@@ -36,12 +36,30 @@ await test('user', async (page, context) => {
   console.log(`first view: ${Math.round(size / 1024)} KiB compressed`);
   assert(size > 0 && size < MAX_FIRST_VIEW);
 
+  // Add a secret, and change it.
+  await page.getByRole('link', { name: 'Secrets' }).click();
+  await page.getByRole('button', { name: 'Add secret' }).click();
+  await page.getByRole('dialog').getByLabel('Name').fill('key');
+  await page.getByRole('dialog').getByLabel('Value').fill('first');
+  await checkAccess(page);
+  await page.getByRole('button', { name: 'Save secret' }).click();
+  await page.getByRole('button', { name: 'Change key' }).click();
+  await page.getByRole('dialog').getByLabel('Value').fill('hunter2\n');
+  await page.getByRole('button', { name: 'Save secret' }).click();
+  await page.getByRole('dialog').waitFor({ state: 'detached' });
+  await checkAccess(page);
+
   // Start a session from a template.
+  await page.getByRole('link', { name: 'Catalogue' }).click();
   await page.getByRole('link', { name: /^Demo/ }).click();
   await page.getByLabel('CPU cores').fill('0.2');
+  await page.getByText('More settings').click();
+  await page.getByLabel('Name of variable 1').fill('KEY');
+  await page.getByLabel('Or secret for variable 1').selectOption('key');
   await checkAccess(page);
   await page.getByRole('button', { name: 'Start session' }).click();
   await state('Running').waitFor();
+  await page.getByText('from secret key').waitFor();
   await checkAccess(page);
   const tab = await open();
   await tab.getByRole('heading', { name: 'It runs' }).waitFor();
@@ -57,6 +75,8 @@ await test('user', async (page, context) => {
   await terminal.getByText(/[$#]/).first().waitFor();
   await page.keyboard.type('echo a$((20+22))b > note.txt; cat note.txt\n');
   await terminal.getByText('a42b', { exact: true }).waitFor();
+  await page.keyboard.type('echo "<$KEY>"\n');
+  await terminal.getByText('<hunter2>', { exact: true }).waitFor();
   await checkAccess(page);
   await page.getByRole('link', { name: 'Files' }).click();
   const download = page.waitForEvent('download');
@@ -68,7 +88,7 @@ await test('user', async (page, context) => {
 
   // Operators' pages: neither the console nor the API shows them.
   const pages = page.getByRole('navigation', { name: 'Pages' }).getByRole('link');
-  assert.deepEqual(await pages.allInnerTexts(), ['Catalogue', 'Sessions', 'Homes', 'Account']);
+  assert.deepEqual(await pages.allInnerTexts(), ['Catalogue', 'Sessions', 'Homes', 'Secrets', 'Account']);
   const session = page.url().split('/').at(-2);
   await page.goto(`${dev.nodes[0].http}/console/agents`);
   await heading(page, 'Page not found').waitFor();
@@ -103,6 +123,11 @@ await test('user', async (page, context) => {
   await question.getByText(session).waitFor();
   await question.getByRole('button', { name: 'Delete session' }).click();
   await state('Terminated').waitFor();
+
+  await page.getByRole('link', { name: 'Secrets' }).click();
+  await page.getByRole('button', { name: 'Delete key' }).click();
+  await page.getByRole('button', { name: 'Delete secret' }).click();
+  await page.getByText('No secrets').waitFor();
 });
 
 async function text(stream) {
