@@ -28,7 +28,7 @@ while True:
 
 
 @pytest.mark.parametrize(
-    "name", ["Client", "Connection", "Homes", "Job", "Leadership", "Process", "Session", "Sessions"]
+    "name", ["Client", "Connection", "Homes", "Job", "Leadership", "Process", "Secrets", "Session", "Sessions"]
 )
 def test_blocking_class_has_the_methods_of_the_asyncio_one(name: str) -> None:
     blocking, other = getattr(regent_client, name), getattr(regent_client, f"Async{name}")
@@ -381,6 +381,17 @@ def has_type(value: typing.Any, expected: typing.Any) -> bool:
     if origin is list:
         return all(has_type(item, arguments[0]) for item in value)
     return expected is typing.Any or type(value) is (origin or expected)
+
+
+def test_secret_becomes_a_variable(client: Client) -> None:
+    secret = client.secrets.set("key", "hunter2\n")
+    assert has_type(secret, records.SecretRecord)
+    assert (client.secrets.list(), client.secrets.list(scope="templates")) == ([secret], [])
+    with client.sessions.create("sleep", secrets={"API_KEY": "key"}) as session:
+        assert session.run('printf %s "$API_KEY"').stdout == "hunter2\n"
+    client.secrets.delete("key")
+    with pytest.raises(errors.ApiError, match="secret key does not exist"):
+        client.sessions.create("sleep", secrets={"API_KEY": "key"})
 
 
 def test_records_have_their_declared_types(client: Client) -> None:

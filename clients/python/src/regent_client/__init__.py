@@ -2,7 +2,20 @@
 
 from . import errors, records
 from ._agent import AsyncAgent
-from ._blocking import Agent, Client, Command, Commands, Connection, Homes, Job, Leadership, Process, Session, Sessions
+from ._blocking import (
+    Agent,
+    Client,
+    Command,
+    Commands,
+    Connection,
+    Homes,
+    Job,
+    Leadership,
+    Process,
+    Secrets,
+    Session,
+    Sessions,
+)
 from ._client import AsyncClient
 from ._commands import AsyncCommands
 from ._events import Event
@@ -13,6 +26,7 @@ from ._jobs import AsyncJob
 from ._leadership import AsyncLeadership
 from ._ports import AsyncConnection
 from ._process import AsyncProcess, ExecResult, Output
+from ._secrets import AsyncSecrets
 from ._sessions import AsyncSession, AsyncSessions
 from .errors import ApiError, RegentError
 
@@ -28,6 +42,7 @@ __all__ = [
     "AsyncJob",
     "AsyncLeadership",
     "AsyncProcess",
+    "AsyncSecrets",
     "AsyncSession",
     "AsyncSessions",
     "Client",
@@ -43,6 +58,7 @@ __all__ = [
     "Output",
     "Process",
     "RegentError",
+    "Secrets",
     "Session",
     "Sessions",
     "errors",

@@ -27,6 +27,7 @@ from ._jobs import AsyncJob
 from ._leadership import AsyncLeadership
 from ._ports import AsyncConnection
 from ._process import AsyncProcess, Output
+from ._secrets import AsyncSecrets
 from ._sessions import AsyncSession, AsyncSessions
 from ._transport import close_all_pools
 from .errors import ApiError
@@ -332,6 +333,12 @@ class Homes(_Wrapper[AsyncHomes]):
     delete_snapshot = _call(AsyncHomes.delete_snapshot)
 
 
+class Secrets(_Wrapper[AsyncSecrets]):
+    set = _call(AsyncSecrets.set)
+    list = _call(AsyncSecrets.list)
+    delete = _call(AsyncSecrets.delete)
+
+
 class Client(_Wrapper[AsyncClient]):
     """Blocking counterpart of `AsyncClient`, with the same arguments. Threads can share it."""
 
@@ -351,6 +358,7 @@ class Client(_Wrapper[AsyncClient]):
         )
         self.sessions = Sessions(self._inner.sessions)
         self.homes = Homes(self._inner.homes)
+        self.secrets = Secrets(self._inner.secrets)
         self.commands = Commands(self._inner.commands)
 
     def __enter__(self) -> Self:

@@ -14,6 +14,7 @@ from ._config import StrPath
 from ._events import Event
 from ._homes import AsyncHomes
 from ._leadership import AsyncLeadership
+from ._secrets import AsyncSecrets
 from ._sessions import AsyncSessions
 from ._transport import Transport, route
 
@@ -40,6 +41,7 @@ class AsyncClient:
         self._transport = Transport(config, timeout)
         self.sessions = AsyncSessions(self._transport)
         self.homes = AsyncHomes(self._transport)
+        self.secrets = AsyncSecrets(self._transport)
         self.commands = AsyncCommands(self._transport)
 
     async def __aenter__(self) -> Self:

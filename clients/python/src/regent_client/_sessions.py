@@ -73,6 +73,7 @@ class AsyncSessions:
         name: str | None = None,
         home: str | None = None,
         env: Mapping[str, str] | None = None,
+        secrets: Mapping[str, str] | None = None,
         args: Sequence[str] | None = None,
         size: str | None = None,
         cpu: str | None = None,
@@ -87,11 +88,12 @@ class AsyncSessions:
 
         The cluster ends the session after `lifetime` seconds, even if the caller has crashed.
         `home` names a persistent home, which one session uses at a time.
+        `secrets` maps variables to the names of your secrets.
         `fields` are further fields of `POST /sessions`: `idle_timeout="1h"` sets `idleTimeout`.
         """
         resources = _given(cpu=cpu, memory=memory, gpu=gpu, disk=disk)
         fields = {"env": env and dict(env), "args": args, "tags": tags, "resources": resources, **fields}
-        fields |= {"name": name, "home": home, "size": size}
+        fields |= {"name": name, "home": home, "size": size, "secrets": dict(secrets) if secrets else None}
         if lifetime is not None:
             if fields.get("max_session_duration"):
                 raise ValueError("lifetime sets max_session_duration: pass only one of them")

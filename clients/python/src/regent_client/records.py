@@ -1,4 +1,4 @@
-"""Types of the JSON of sessions, homes and commands, for editors and type checkers.
+"""Types of the JSON of sessions, homes, secrets and commands, for editors and type checkers.
 
 The OpenAPI document explains the fields. Times are RFC 3339. A newer cluster can send further fields and states.
 """
@@ -138,3 +138,9 @@ class CommandRecord(TypedDict):
     acknowledgedAt: str | None
     completedAt: str | None
     result: Any
+
+
+class SecretRecord(TypedDict):
+    name: str
+    user: NotRequired[str]
+    updatedAt: str

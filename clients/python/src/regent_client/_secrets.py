@@ -1,0 +1,32 @@
+"""Secrets: values that sessions get as variables. No call returns a value."""
+
+from collections.abc import Sequence
+from typing import Literal, cast
+
+from ._transport import Transport, route
+from .records import SecretRecord
+
+# The caller's own secrets, or those of templates, which need the role operator.
+Scope = Literal["user", "templates"]
+
+
+class AsyncSecrets:
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+
+    async def set(self, name: str, value: str, *, scope: Scope = "user") -> SecretRecord:
+        """Creates a secret of up to 8 KiB, or replaces its value. Sessions get it at their next start."""
+        target = route("secrets", name, scope=scope)
+        return cast(SecretRecord, await self._transport.call("PUT", target, {"value": value}))
+
+    async def list(self, *, scope: Scope = "user") -> Sequence[SecretRecord]:
+        secrets, cursor = [], None
+        while True:
+            page = await self._transport.call("GET", route("secrets", scope=scope, cursor=cursor))
+            secrets += page["secrets"]
+            if not (cursor := page.get("nextCursor")):
+                return secrets
+
+    async def delete(self, name: str, *, scope: Scope = "user") -> None:
+        """Deletes a secret. Sessions that refer to it keep running, but cannot start again without it."""
+        await self._transport.call("DELETE", route("secrets", name, scope=scope))
