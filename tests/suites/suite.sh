@@ -57,7 +57,9 @@ suite_helm() {
   tests/suites/helm/render.sh
   [ -n "${REGENT_TEST_BINARY-}" ] || build
   REGENT_TEST_BINARY=$(realpath "${REGENT_TEST_BINARY:-target/debug/regent}")
-  export REGENT_TEST_BINARY
+  [ -n "${REGENT_TEST_FORMER_BINARY-}" ] ||
+    REGENT_TEST_FORMER_BINARY=$(tests/suites/upgrade/build_former.sh --features kubernetes)/target/debug/regent
+  export REGENT_TEST_BINARY REGENT_TEST_FORMER_BINARY
   # Not below target, because the paths of Docker's sockets must be short. It remains after a failure.
   local work
   work=$(mktemp -d -t regent-helm.XXXXXX)
@@ -270,6 +272,20 @@ suite_upgrade() {
   /usr/bin/python3 -Bu tests/suites/upgrade/run.py "${REGENT_TEST_BINARY:-target/debug/regent}" "${cases[@]}"
 }
 
+suite_deb_upgrade() {
+  [ -n "${REGENT_TEST_BINARY-}" ] || build
+  use_tools release
+  if [ -z "${REGENT_TEST_FORMER_PACKAGES-}" ]; then
+    local former
+    former=$(tests/suites/upgrade/build_former.sh --features kubernetes)
+    REGENT_TEST_FORMER_PACKAGES=$(tests/suites/upgrade/package.sh "$former")
+  fi
+  [ -n "${REGENT_TEST_PACKAGES-}" ] || REGENT_TEST_PACKAGES=$(tests/suites/upgrade/package.sh .)
+  export REGENT_TEST_FORMER_PACKAGES REGENT_TEST_PACKAGES
+  NODE_PATH=$tools/workplace/node_modules \
+    /usr/bin/python3 -Bu tests/suites/workplace/deb_upgrade.py "${REGENT_TEST_BINARY:-target/debug/regent}"
+}
+
 suite_vm() {
   # On an emulated processor, a debug build misses the default timeouts.
   [ -n "${REGENT_TEST_BINARY-}" ] || cargo build --release --locked
@@ -290,8 +306,12 @@ suite_workplace() {
 
 suite_year() {
   # A debug build is too slow, and only a test build can let weeks pass.
-  [ -n "${REGENT_TEST_BINARY-}" ] || cargo build --release --locked --features regent-cli-linux/testing --target-dir target/year/build
+  local flags=(--release --features regent-cli-linux/testing)
+  [ -n "${REGENT_TEST_BINARY-}" ] || cargo build --locked "${flags[@]}" --target-dir target/year/build
+  [ -n "${REGENT_TEST_FORMER_BINARY-}" ] ||
+    REGENT_TEST_FORMER_BINARY=$(tests/suites/upgrade/build_former.sh "${flags[@]}")/target/release/regent
   local live=(/usr/bin/python3 -Bu tests/suites/year/run.py "${REGENT_TEST_BINARY:-target/year/build/release/regent}")
+  live+=(--former "$REGENT_TEST_FORMER_BINARY")
   local arguments fault
   read -ra arguments <<< "${REGENT_TEST_CASES-}"
   "${live[@]}" "${arguments[@]}"

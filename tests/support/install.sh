@@ -37,6 +37,11 @@ install_tools() {
       # The picture of the catalogue must show templates that can run.
       deploy/templates/install.sh browser shell workspace
       ;;
+    deb_upgrade)
+      install_tools workplace
+      install_tools release
+      from_apt logrotate
+      ;;
     desktop)
       from_apt bubblewrap busybox-static curl dnsmasq-base docker.io iproute2 iptables mmdebstrap slirp4netns util-linux
       from_npm playwright-core@1.66 pngjs@7

@@ -24,6 +24,8 @@ main() {
     sessions_are_confined number_of_nodes_cannot_change backups_reach_another_volume nodes_use_new_keys_and_names \
     second_release_uses_existing_secrets plain_manifests_keep_their_secrets reinstall_keeps_the_cluster \
     new_agent_id_gets_a_token each_node_is_replaced_alone uninstall_keeps_only_data
+  first_tag=new
+  [[ $* != *upgrade_keeps_writes_and_secrets* ]] || first_tag=old
   prepare
   local case
   for case in install_leads_to_a_session "$@"; do
@@ -34,7 +36,7 @@ main() {
 }
 
 install_leads_to_a_session() {
-  chart install demo --create-namespace
+  chart install demo --create-namespace --set "image.tag=$first_tag"
   # Runs the commands of the notes. They use a fixed port and leave a process behind, so they get namespaces.
   helm get notes demo | sed -n 's/^    //p' > notes.sh
   timeout "$patience" nsenter --target "$INIT" --net unshare --pid --fork --kill-child bash -e notes.sh > notes.out
@@ -63,14 +65,42 @@ records_contain_no_secret() {
   equal "$(grep -cF -f encoded -e 'PRIVATE KEY' -e "$REGENT_TOKEN" record.json)" 0
 }
 
+# Starts from the former version. A partition of the StatefulSet holds the last node back.
 upgrade_keeps_writes_and_secrets() {
-  local before
+  local before holder token
   before=$(secrets)
-  under_load chart upgrade demo --set image.tag=new
-  equal "$(kubectl get pods -l "app.kubernetes.io/name=$name" -o jsonpath='{..spec.containers[*].image}')" \
-    'regent:new regent:new regent:new'
+  limit=$((4 * patience)) regent lease hold job --ttl 60s -- sh -c 'until [ -e upgraded ]; do sleep 1; done' &
+  holder=$!
+  token=$(eventually regent lease get job -o json | jq -e .token)
+
+  keep_old_nodes 1
+  under_load roll_out new old new new
+  eventually refuses 'an older version or are down: node 1' set_secret
+  under_load roll_out old old old old
+  keep_old_nodes 0
+  under_load roll_out new new new new
   equal "$(secrets)" "$before"
   session_survived
+  equal "$(eventually regent lease get job -o json | jq .token)" "$token"
+  touch upgraded
+  wait "$holder"
+
+  eventually set_secret > /dev/null
+  regent session create shell --name keyed --secret KEY=key --wait > /dev/null
+  # shellcheck disable=SC2016 # The session expands the variable.
+  equal "$(regent session exec keyed -- sh -c 'echo $KEY')" hunter2
+  equal "$(kubectl --namespace "$sessions" get pods,configmaps,events -o yaml | grep -c hunter2)" 0
+  regent session delete keyed --wait > /dev/null
+}
+
+keep_old_nodes() { kubectl patch statefulset "$name" -p "spec: {updateStrategy: {rollingUpdate: {partition: $1}}}"; }
+set_secret() { regent secret set key <<< hunter2; }
+
+# roll_out TAG TAG-OF-EACH-NODE...
+roll_out() {
+  chart upgrade demo --set "image.tag=$1"
+  equal "$(kubectl get pods -l "app.kubernetes.io/name=$name" -o jsonpath='{..spec.containers[*].image}')" \
+    "regent:$2 regent:$3 regent:$4"
 }
 
 lost_pod_keeps_writes() {
@@ -309,7 +339,7 @@ connect() {
 
 regent() {
   # shellcheck disable=SC2016
-  unshare --mount sh -c 'mount --bind "$0" /etc/hosts && exec timeout 120 regent "$@"' "$hosts" "$@"
+  unshare --mount bash -c 'mount --bind "$0" /etc/hosts && exec timeout "$1" regent "${@:2}"' "$hosts" "${limit:-120}" "$@"
 }
 
 # Runs a command while a client creates tokens through the Service, and checks that all acknowledged ones exist.

@@ -1,5 +1,5 @@
 # Adapts the chart to the test cluster, which has one machine and small volumes, and enables the optional objects.
-image: {tag: old}
+image: {tag: new}
 jobImage: regent-test-curl:1
 nodes:
   antiAffinity: preferred

@@ -26,9 +26,7 @@ GREETINGS = "python -m greeting; npm-greeting; mamba-greeting"
 
 
 def working_day(network):
-    for name in PROGRAMS:
-        shell(f"cp -al /opt/{name} {network.shared} || cp -a /opt/{name} {network.shared}")
-    packages.write(network.shared / "packages")
+    share_programs(network)
     nodes = create_cluster(network)
     set_up(nodes, network.laptop)
 
@@ -53,6 +51,12 @@ def working_day(network):
                     network.laptop.run(f"regent session logs {SESSION} || true")
                 )
                 raise
+
+
+def share_programs(network):
+    for name in PROGRAMS:
+        shell(f"cp -al /opt/{name} {network.shared} || cp -a /opt/{name} {network.shared}")
+    packages.write(network.shared / "packages")
 
 
 def set_up(nodes, laptop):
@@ -274,4 +278,5 @@ class Day:
         self.laptop.run(f"regent session create workspace --name {SESSION}")
 
 
-cases.main(working_day)
+if __name__ == "__main__":
+    cases.main(working_day)

@@ -50,6 +50,8 @@ def plan(seed):
             weeks[week].append(name)
     for events in weeks:
         chance.shuffle(events)
+    # The year begins with the former version. Most of it has the new one, but the first months are enough for a long history.
+    weeks[chance.choice([week for week in others if WEEKS // 8 <= week < WEEKS // 4])].append("upgrade")
     # A death always follows another event.
     for week in chance.choices([week for week in others if weeks[week]], k=3):
         weeks[week].append("death")
@@ -94,6 +96,15 @@ class Events:
         for machine in self.random.sample(self.rack.machines, 3):
             self.operator.wait_for_tolerance()
             machine.run(f"systemctl restart regent {AGENTS}")
+
+    def upgrade(self):
+        # Machines get this program at each boot.
+        self.rack.regent = self.rack.shared / "new"
+        for machine in self.random.sample(self.rack.machines, 3):
+            self.operator.wait_for_tolerance()
+            machine.run("install /opt/new /usr/bin/regent.new; mv /usr/bin/regent.new /usr/bin/regent")
+            machine.run(f"systemctl restart regent {AGENTS}")
+        self.rack.eventually(self.rack.admin, "echo value | regent secret set key")
 
     def power_cut(self):
         machine = self.choose()

@@ -109,6 +109,7 @@ class Year:
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("regent")
+    parser.add_argument("--former", required=True, help="program before the event `upgrade`")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 32))
     parser.add_argument(
         "--weeks", help="events instead of the random ones, such as `,drain+death,restore` for three weeks"
@@ -118,7 +119,9 @@ def main():
     script, expected = FAULTS.get(arguments.fault, (arguments.weeks, "passed"))
     weeks = [week.replace("+", " ").split() for week in script.split(",")] if script else events.plan(arguments.seed)
 
-    rack = Rack(arguments.regent, Path(tempfile.mkdtemp(prefix="regent-year-")), arguments.fault)
+    first = arguments.former if any("upgrade" in names for names in weeks) else arguments.regent
+    rack = Rack(first, Path(tempfile.mkdtemp(prefix="regent-year-")), arguments.fault)
+    shutil.copy(arguments.regent, rack.shared / "new")
     rack.say(f"seed {arguments.seed}; the commands, journals and disks are in {rack.folder}")
     began = time.monotonic()
     year = Year(rack, arguments.seed, weeks)

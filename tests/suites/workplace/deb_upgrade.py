@@ -1,0 +1,107 @@
+"""The suite `deb_upgrade`: follows docs/operate/routine.md from the deb of the former version to that of this one.
+
+Usage, as root: REGENT_TEST_FORMER_PACKAGES=FOLDER REGENT_TEST_PACKAGES=FOLDER deb_upgrade.py REGENT
+
+A user has a live kernel and unsaved text in Chromium. An exclusive session, the holder of a lease and three writers run beside her.
+Her laptop has the new program from the start.
+"""
+
+import os
+import sys
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+sys.path += [str(Path(__file__).resolve().parents[1] / folder) for folder in ("upgrade", "../support")]
+
+from load import Load
+from machines import cases, eventually, shell
+from machines.cluster import assert_healthy, init_and_join, wait_for
+from run import SESSION, Browser, Day, name_server, set_up, share_programs
+
+SET_SECRET = "echo hunter2 | regent secret set key"
+
+
+def nothing_restarts_or_is_lost(network):
+    share_programs(network)
+    share_deb(network, "old", os.environ["REGENT_TEST_FORMER_PACKAGES"])
+    share_deb(network, "new", os.environ["REGENT_TEST_PACKAGES"])
+    nodes = [network.boot() for _ in range(3)]
+    for node in nodes:
+        node.run("apt-get install -y /opt/old.deb")
+    init_and_join(*nodes)
+    eventually(assert_healthy, *nodes)
+    laptop = network.laptop
+    set_up(nodes, laptop)
+
+    with name_server(network, nodes), closing(Browser()) as browser:
+        day = Day(nodes, laptop, browser)
+        day.morning()
+        start = start_of_session(laptop)
+        with closing(Load(nodes)) as load:
+            upgrade(day, load)
+            load.assert_nothing_was_interrupted()
+        assert start_of_session(laptop) == start
+
+    # The home has saves of both versions.
+    laptop.run("regent home snapshot workspace upgraded")
+    for snapshot, word in ("morning", "morning"), ("upgraded", "last"):
+        laptop.run(f"rm -f notes.txt; regent home cp workspace@{snapshot}:project/notes.txt .; grep {word} notes.txt")
+    laptop.run("regent session create sleep --name keyed --secret KEY=key --wait")
+    assert laptop.run("regent session exec keyed -- printenv KEY") == "hunter2"
+    eventually(assert_healthy, *nodes)
+
+
+def upgrade(day, load):
+    laptop = day.laptop
+    status = day.nodes[0].json("regent cluster status")
+    leader = next(member["http"] for member in status["members"] if member["id"] == status["leader"])
+    first, second, last = sorted(day.nodes, key=lambda node: node.url == leader)
+
+    def step(word, node, version):
+        print(f"   {version} on {node.name}")
+        day.survives(word, partial(install, node, version))
+        load.check()
+
+    first.run("regent cluster backup before-upgrade.backup")
+    step("first", first, "new")
+    step("second", second, "new")
+    laptop.fails(
+        f"{SET_SECRET} --url {first.url} --ca-file ca.pem", f"an older version or are down: node {status['leader']}"
+    )
+    laptop.fails(f"{SET_SECRET} --url {last.url} --ca-file ca.pem", "older version")
+    laptop.run("regent home snapshot workspace mixed")
+    step("backwards", second, "old")
+    step("forwards", second, "new")
+    step("last", last, "new")
+
+    # The request waits for the feature level.
+    laptop.run(SET_SECRET)
+    wait_for(first, "regent cluster status", f".featureLevel > {load.first_level}")
+    load.wait_for_comparison_of_tables()
+    load.check()
+
+
+def install(node, version):
+    flags = "--allow-downgrades" if version == "old" else ""
+    node.run(f"apt-get install -y {flags} /opt/{version}.deb; cmp /opt/{version} /usr/bin/regent")
+    node.run("systemctl restart regent regent-agent@one")
+
+
+def share_deb(network, version, packages):
+    """Gives all machines the deb and its program. The old deb gets a lower version, because commits can share theirs."""
+    files = network.folder / version
+    suffix = "~former" if version == "old" else ""
+    shell(f"""
+        dpkg-deb --raw-extract {packages}/regent_*_$(dpkg --print-architecture).deb {files}
+        sed -i 's/^Version: .*/&{suffix}/' {files}/DEBIAN/control
+        dpkg-deb -Znone --build {files} {network.shared}/{version}.deb
+        mv {files}/usr/bin/regent {network.shared}/{version}""")
+
+
+def start_of_session(laptop):
+    session = laptop.json(f"regent session get {SESSION}")
+    return session["generation"], session["metadata"]["pid"]
+
+
+cases.main(nothing_restarts_or_is_lost)
