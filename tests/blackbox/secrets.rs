@@ -19,8 +19,8 @@ async fn program_gets_the_current_value_at_each_start() {
 #[ignore = "variation"]
 async fn value_is_in_no_response_log_or_bundle() {
     const VALUE: &str = "hunter2";
-    let dev = Dev::start_with_env(&[], &[("REGENT_LOG", "debug")]);
-    let api = dev.api(1);
+    let dev = Dev::start_with_env(&["--nodes", "1"], &[("REGENT_LOG", "trace")]);
+    let api = dev.api(0);
     let mut seen = Vec::new();
     for path in ["secrets/own", "secrets/shared?scope=templates"] {
         seen.push(api.put(path, json!({ "value": VALUE })).await.ok(201).to_string());
@@ -62,8 +62,13 @@ async fn value_is_in_no_response_log_or_bundle() {
         "{logs}"
     );
     seen.push(logs);
-    for text in seen {
-        assert!(!text.contains(VALUE), "{text}");
+    // Regression: sled logged the bytes of entries as numbers.
+    let numbers = format!("{:?}", VALUE.as_bytes());
+    for line in seen.iter().flat_map(|text| text.lines()) {
+        assert!(
+            !line.contains(VALUE) && !line.contains(numbers.trim_matches(['[', ']'])),
+            "{line}"
+        );
     }
 }
 
@@ -92,4 +97,15 @@ async fn secret_is_no_way_around_the_rules_for_variables() {
         let error = dev.cli_error(&line.split(' ').collect::<Vec<_>>());
         assert!(error.contains(refusal), "{line}: {error}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
+async fn deleted_session_has_no_variables_to_update() {
+    let dev = Dev::single();
+    run(&dev, "session create sleep --name s --env A=hunter2 --wait");
+    run(&dev, "session delete s --wait");
+    assert_eq!(dev.json(&["session", "get", "s"])["program"]["env"], json!({}));
+    let error = dev.cli_error(&["session", "restart", "s", "--update"]);
+    assert!(error.contains("was deleted"), "{error}");
 }

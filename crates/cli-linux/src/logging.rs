@@ -26,9 +26,9 @@ use crate::usage_error::UsageError;
 
 /// Filter without `REGENT_LOG`: libraries log only what an operator must know. `stream_append` logs even a clean stop
 /// of openraft as an error; the node reports a failure of openraft itself.
-const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft::stream_append=off,sled=warn,hyper=warn";
-/// Libraries that log whole messages, with the variables of sessions and programs. Only their own names turn that on.
-const QUIET_LIBRARIES: &str = "bollard=warn,tungstenite=warn";
+const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft::stream_append=off,hyper=warn";
+/// Libraries that log whole messages or entries, with secrets and variables. Only their own names turn that on.
+const QUIET_LIBRARIES: &str = "bollard=warn,sled=warn,tungstenite=warn";
 /// Maximum number of lines that wait for the writer thread. A busy node at debug level produces them in a few seconds.
 const MAX_QUEUED_LINES: usize = 16_384;
 /// Timeout for writing the remaining lines when the process ends.
