@@ -189,19 +189,30 @@ impl State {
 
     /// Asks the current template. Otherwise an old session would get each new value of a secret that was withdrawn or locked away.
     fn secret_of_template(&self, session: &Session, name: &SecretName) -> Result<&Secret, String> {
-        let is_given = self.template(&session.template).is_some_and(|template| {
-            let has_other_lock =
-                template.lock_id().is_some() && template.lock_id() != session.options.lock_id;
-            refers_to(template, name) && !has_other_lock
-        });
+        let template = &session.template;
+        let Some(current) = self.template(template) else {
+            return Err(format!(
+                "template {template} was deleted, and no longer gives secret {name}; use another template"
+            ));
+        };
         match self.secret(&SecretOwner::Templates.key(name)) {
-            Some(secret) if is_given => Ok(secret),
+            Some(secret) if refers_to(current, name) && !evades_lock(session, current) => Ok(secret),
             Some(_) | None => Err(format!(
-                "template {} no longer gives secret {name} to this session; update the session, or create a new one",
-                session.template
+                "template {template} no longer gives secret {name} to this session; update the session, or create a new one"
             )),
         }
     }
+}
+
+/// Returns true if a template is locked, and an earlier version has given the owner of this session more control.
+fn evades_lock(session: &Session, template: &Template) -> bool {
+    let Some(lock) = template.lock_id() else {
+        return false;
+    };
+    let options = &session.options;
+    let own = &options.chosen.program;
+    let has_own_program = own.has_image || own.has_args || !own.env.is_empty() || !own.secrets.is_empty();
+    options.lock_id != Some(lock) || (has_own_program && options.template_version != template.version)
 }
 
 fn refers_to(template: &Template, name: &SecretName) -> bool {

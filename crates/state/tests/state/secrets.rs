@@ -156,6 +156,28 @@ fn old_session_gets_no_secret_that_was_withdrawn() {
     }
 }
 
+/// Regression: a session kept arguments that its template had forbidden since, and printed the new secret.
+#[test]
+fn own_program_gets_a_locked_secret_only_from_its_version() {
+    for (own, expected) in [("env=LD_PRELOAD", "SHARED="), ("", "SHARED=theirs")] {
+        let mut world = world();
+        play(
+            &mut world,
+            "template keyed secrets=SHARED:key no-exec manifest={1}",
+        );
+        play(
+            &mut world,
+            &format!("create s user=alice as=alice template=keyed {own}"),
+        );
+        assert_eq!(variables(&world), "SHARED=theirs");
+        play(
+            &mut world,
+            "template keyed secrets=SHARED:key no-exec manifest={2}",
+        );
+        assert_eq!(variables(&world), expected);
+    }
+}
+
 #[test]
 fn size_and_number_are_limited() {
     let mut world = world();
