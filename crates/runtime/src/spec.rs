@@ -299,6 +299,7 @@ pub struct StartSpec {
 impl StartSpec {
     /// Converts the payload of a start command. The error is a message for users.
     pub fn of(agent: &AgentId, payload: StartSession, token: FencingToken) -> Result<Self, String> {
+        require_secrets(&payload.template_manifest)?;
         let Manifest { spec, .. } = serde_json::from_value(payload.template_manifest)
             .map_err(|error| format!("invalid payload of start_session: {error}"))?;
         let mut words = spec.command.into_iter();
@@ -309,7 +310,8 @@ impl StartSpec {
                 payload.template
             ));
         }
-        let secret_variables = secret_variables(&spec.env)?;
+        let from_secrets = spec.env.iter().filter(|variable| variable.secret.is_some());
+        let secret_variables = from_secrets.map(|variable| variable.name.clone()).collect();
         let health_check = spec.health_check.map(|settings| {
             let port = settings
                 .http
@@ -515,21 +517,18 @@ impl StartSpec {
     }
 }
 
-/// Returns the names of the variables from secrets, or an error if the node had no value for one.
-fn secret_variables(env: &[template::ManifestEnv]) -> Result<BTreeSet<String>, String> {
-    let mut names = BTreeSet::new();
-    for variable in env {
-        let Some(secret) = &variable.secret else {
-            continue;
-        };
-        if variable.value.is_empty() {
+/// Rejects a manifest in which the node had no value for a secret.
+fn require_secrets(manifest: &serde_json::Value) -> Result<(), String> {
+    for variable in manifest["spec"]["env"].as_array().into_iter().flatten() {
+        if let Some(secret) = variable["secret"].as_str()
+            && variable["value"].is_null()
+        {
             return Err(format!(
                 "secret {secret} was deleted or withdrawn during the start"
             ));
         }
-        names.insert(variable.name.clone());
     }
-    Ok(names)
+    Ok(())
 }
 
 /// Returns a name for things that the sessions of a user share. Contains the user id, so that a later user with the same name

@@ -237,6 +237,17 @@ mod tests {
     }
 
     #[test]
+    fn start_without_the_value_of_a_secret_is_rejected() {
+        let spec = json!({ "command": ["true"], "env": [{ "name": "A", "secret": "key", "value": null }] });
+        let payload = json!({
+            "sessionId": "s", "startId": "2-3", "homeId": 2, "user": "alice", "template": "demo",
+            "templateManifest": { "metadata": { "name": "demo" }, "spec": spec },
+        });
+        let error = Action::parse(&agent(), &command("start_session", &payload)).unwrap_err();
+        assert!(error.contains("secret key"), "{error}");
+    }
+
+    #[test]
     fn unknown_action_and_invalid_payload_are_rejected() {
         let unknown = Action::parse(&agent(), &command("dance", &json!({}))).unwrap_err();
         assert!(unknown.contains("\"dance\""), "{unknown}");

@@ -113,8 +113,8 @@ fn insert_secrets(state: &State, session: &Session, manifest: &mut Map<String, V
         return;
     };
     for variable in state.secret_variables(session) {
-        // The secret can have been deleted since the start was queued.
-        let value = variable.secret.map_or("", |secret| &secret.value.0);
+        // The secret can have been deleted since the start was queued. Older agents also reject a value of null.
+        let value = variable.secret.ok().map(|secret| &secret.value.0);
         if let Value::Array(env) = spec.entry("env").or_insert_with(|| json!([])) {
             env.retain(|other| other["name"] != variable.name);
             env.push(json!({ "name": variable.name, "value": value, "secret": variable.reference }));

@@ -60,7 +60,7 @@ pub struct StartSession {
     /// Template that the session was created from.
     pub template: TemplateName,
     /// A [`Manifest`](crate::template::Manifest). Nodes pass it on unparsed, so that an older node drops no setting.
-    /// A variable with `secret` has the value of that secret. If the value is empty, the secret is gone, and the start must fail.
+    /// A variable with `secret` has the value of that secret. It is null if the secret is missing, and the start must then fail.
     pub template_manifest: Value,
     /// Memory limit [default: none].
     #[serde(default)]
