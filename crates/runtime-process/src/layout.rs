@@ -22,8 +22,8 @@
 //! always tell what was requested, what is running and how it exited.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 use regent_types::SessionName;
@@ -239,7 +239,14 @@ impl SessionFolder {
     /// Writes the process record. It needs no sync, because its pids mean nothing after a power failure.
     pub(crate) fn record(&self, running: &ProcessRecord) -> io::Result<()> {
         let temporary = self.path.join(".process.json");
-        fs::write(&temporary, serde_json::to_vec(running)?)?;
+        // It contains the secrets of the session.
+        let mut file = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&temporary)?;
+        file.write_all(&serde_json::to_vec(running)?)?;
         fs::rename(temporary, self.process_file())
     }
 
