@@ -89,8 +89,13 @@ fn read_value(name: &SecretName) -> anyhow::Result<String> {
         return rpassword::prompt_password(format!("Value of {name}, in one line: "))
             .context("cannot read the value from the terminal; pipe it into the command");
     }
-    let text = io::read_to_string(io::stdin().take(MAX_INPUT_BYTES))
-        .context("cannot read the value as text; encode binary data with base64")?;
+    let mut bytes = Vec::new();
+    let read = io::stdin().take(MAX_INPUT_BYTES).read_to_end(&mut bytes)?;
+    anyhow::ensure!(
+        (read as u64) < MAX_INPUT_BYTES,
+        "the value is too long for a secret"
+    );
+    let text = String::from_utf8(bytes).context("the value is not text; encode binary data with base64")?;
     Ok(without_final_break(&text).to_owned())
 }
 

@@ -31,6 +31,10 @@ pub(super) async fn propose(
     request
         .caller
         .authorize(&view.state, Permission::RestartSession(session))?;
+    if session.is_deleted {
+        let detail = format!("session {} was deleted; create a new session", session.name);
+        return Err(ApiError::new(regent_types::Code::WrongState, detail));
+    }
     // A later session of this name must not get the variables of this one.
     action.id.get_or_insert(session.id);
     let template = find_usable(&view.state, &request.caller, &session.template)?;

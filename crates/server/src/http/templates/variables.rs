@@ -20,6 +20,16 @@ pub(super) fn secrets_of(spec: &ManifestSpec) -> Result<SecretReferences> {
             let message = "has both `value` and `secret`; remove one of them";
             return Err(ApiError::field(format!("spec.env[{n}]"), message));
         }
+        if spec
+            .env
+            .iter()
+            .filter(|other| other.name == variable.name)
+            .count()
+            > 1
+        {
+            let message = "has the name of another variable; remove one of them";
+            return Err(ApiError::field(format!("spec.env[{n}]"), message));
+        }
         references.insert(variable.name.clone(), secret.clone());
     }
     check_references("spec.env", &references)?;
