@@ -51,7 +51,7 @@ export function SessionPage({ name }: { name: string }) {
     tabs.files = <Files session={session} shown={wanted === 'files'} />;
   }
   if (isLive && vnc !== null && !isGuest(session)) {
-    // The desktop reconnects by itself, which would wake the session.
+    // The desktop reconnects automatically, which would wake the session.
     const isAsleep = session.state === 'hibernating' || session.state === 'hibernated';
     tabs.desktop = isAsleep ? (
       <p class="empty">Wake the session to see its desktop.</p>

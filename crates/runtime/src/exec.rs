@@ -47,7 +47,7 @@ pub const TERM: &str = "xterm-256color";
 pub const EXPORTS: &str = "REGENT_EXPORTS";
 /// Variable with the process id of the session's program, if that is not 1. Its output leads to the log.
 pub const MAIN_PID: &str = "REGENT_MAIN_PID";
-/// Prefix of the variables that name the free port which stands for a port of the template, in a session without a network of its own.
+/// Prefix of the variables that name the free port that replaces a port of the template, in a session without a network of its own.
 pub const ASSIGNED_PORT: &str = "REGENT_PORT_";
 
 /// Starts the program in the background, unless it does not exist or cannot be executed.

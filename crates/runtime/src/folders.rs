@@ -155,7 +155,7 @@ mod tests {
     /// Regression: `chmod` followed a link that a colleague had put in place of an entry after the search.
     #[test]
     fn entries_swapped_for_links_are_not_opened() {
-        // The functions stand for a search whose results are out of date.
+        // The functions imitate a search with outdated results.
         let prepare = r#"umask 077; mkdir team home; touch team/own home/key
             ln -s ../home/key team/file; ln -s ../home team/folder
             find() { :; }

@@ -73,7 +73,7 @@ pub struct Observed {
     pub scheduling: Scheduling,
 }
 
-/// State of a session in a backend that places programs on machines by itself, as Kubernetes does.
+/// State of a session in a backend with its own scheduler, such as Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Scheduling {
     /// Reason for [`ObservedState::Starting`]. It completes "waiting for".

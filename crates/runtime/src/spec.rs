@@ -245,7 +245,7 @@ pub struct StartSpec {
     pub args: Vec<String>,
     /// Environment variables of the template. They cannot override variables that Regent sets.
     pub env: BTreeMap<String, String>,
-    /// Names of the variables in `env` whose values are secrets.
+    /// Names of the variables in `env` that come from secrets.
     #[serde(default)]
     pub secret_variables: BTreeSet<String>,
     /// CPU limit in thousandths of a core. `None` is unlimited.

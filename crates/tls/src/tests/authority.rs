@@ -1,4 +1,4 @@
-//! Tests whom nodes and clients accept during and after a rotation of the CA, and the limits of the trial CA.
+//! Tests which peers nodes and clients accept during and after a rotation of the CA, and the limits of the trial CA.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Model test of the three promises about files (`docs/reference/files.md`).
+//! Model test of the promises about files (`docs/reference/files.md`).
 //!
 //! Random requests and failures run against the real state machine, and against agents with the real controller on imitated
 //! disks. The first program in a home leaves a marker in it. The oracle knows only what users were told: it follows the

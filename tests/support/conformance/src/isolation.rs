@@ -1,4 +1,4 @@
-//! Rules for runtimes that isolate sessions: the six properties in `docs/reference/security.md`.
+//! Rules for runtimes that isolate sessions: the properties in `docs/reference/security.md`.
 //!
 //! Each rule runs shell scripts in a session, as a hostile user would. Every forbidden connection or file has a control: the
 //! same script must succeed where it is allowed. So a missing tool fails the test instead of passing it.

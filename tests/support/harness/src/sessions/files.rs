@@ -1,6 +1,6 @@
 //! Scenarios for `regent session cp`, with `cp -a` as the reference.
 //!
-//! The tables leave out the intended differences that docs/reference/sessions.md lists. Separate checks cover those.
+//! The tables leave out the intended differences that docs/reference/copy.md lists. Separate checks cover those.
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
