@@ -51,7 +51,7 @@ function SecretList({ scope, title, empty }: { scope: Scope; title: string; empt
       by: (secret) => secret.updatedAt,
       class: 'wide age',
     },
-    { title: 'Actions', show: buttons, class: 'buttons pair' },
+    { title: 'Actions', show: buttons, class: 'buttons three' },
   ];
   const add = (
     <button type="button" onClick={() => setEditing('')}>
