@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Writes the images of the suite `helm` to DIR/images.tar. Needs root, REGENT_TEST_BINARY and REGENT_TEST_FORMER_BINARY.
+# Writes the images of the suite `helm` to DIR/images.tar. Needs root and REGENT_TEST_BINARY; REGENT_TEST_FORMER_BINARY sets the old one.
 #
 #   tests/suites/helm/images.sh DIR
 set -euo pipefail
@@ -15,7 +15,7 @@ trap 'exec {input}>&-; wait' EXIT
 read -r DOCKER_HOST <&"${engine[0]}"
 export DOCKER_HOST DOCKER=/usr/bin/docker
 
-deploy/image/build.sh --tag regent:old --program "$REGENT_TEST_FORMER_BINARY" > /dev/null
+deploy/image/build.sh --tag regent:old --program "${REGENT_TEST_FORMER_BINARY:-$REGENT_TEST_BINARY}" > /dev/null
 deploy/image/build.sh --tag regent:new --program "$REGENT_TEST_BINARY" > /dev/null
 
 # The test cluster reaches no registry. Debian's busybox and curl stand in for the images of the notes and of the Jobs.
