@@ -130,7 +130,7 @@ install_from_conda() {
   install_from_pypi "$work/client" py-rattler
   rm -f "$1/installed"
   RATTLER_CACHE_DIR=$work/cache XDG_CACHE_HOME=$work/cache "$work/client/bin/python" - "$1" << 'END'
-import asyncio, sys, rattler
+import asyncio, os, sys, rattler
 channel = rattler.Channel("conda-forge").base_url
 packages = []
 for line in open("lock"):
@@ -140,6 +140,8 @@ for line in open("lock"):
     record = rattler.PackageRecord(name, version, rattler.BuildString(build), 0, subdir, sha256=bytes.fromhex(sha256))
     packages.append(rattler.RepoDataRecord(record, file, channel + path, channel))
 asyncio.run(rattler.install(packages, sys.argv[1], show_progress=False))
+# The threads of Rattler can crash Python during a normal exit.
+os._exit(0)
 END
   cp lock "$1/installed"
 }
