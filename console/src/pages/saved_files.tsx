@@ -9,7 +9,7 @@ import { homePath } from '../state/homes';
 import { bytes, visible } from '../text';
 import { download } from '../ui/download';
 
-/** Stands for the home in `folder`. */
+/** Path that represents the home in `folder`. */
 const HOME = '/home';
 
 export function SavedFiles({ home, snapshot }: { home: Home; snapshot: string }) {

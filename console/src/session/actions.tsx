@@ -15,7 +15,7 @@ export type Port = NonNullable<Template['manifest']['spec']['ports']>[number] & 
 
 const FINAL: readonly string[] = ['terminated', 'failed', 'lost'];
 const RESTARTABLE: readonly string[] = ['running', 'hibernated', 'restarting'];
-/** What becomes of the files that a restart leaves behind. */
+/** Explains what happens to the files that a restart leaves behind. */
 const KEPT = {
   fromSave:
     'If its old machine returns, the later changes become a snapshot. Until then, the old program may still run.',

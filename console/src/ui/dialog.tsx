@@ -8,7 +8,7 @@ const MESSAGE_MS = 8_000;
 
 interface Question {
   title: string;
-  /** What the action will do. */
+  /** Describes the effect of the action. */
   text: string;
   /** Text of the button, such as `Delete session`. */
   action: string;
