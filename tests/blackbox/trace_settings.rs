@@ -15,7 +15,7 @@ fn invalid_otlp_endpoint_is_rejected_at_startup() {
 #[cfg(not(feature = "otlp"))]
 #[test]
 fn build_without_otlp_rejects_the_endpoint() {
-    assert_rejected("http://127.0.0.1:4318", &["--features otlp"]);
+    assert_rejected("http://127.0.0.1:4318", &["--features full"]);
 }
 
 /// Checks that `dev`, nodes and agents exit with an error of usage that contains these texts.

@@ -22,7 +22,7 @@ pub(crate) fn check_support(endpoint: Option<&OtlpEndpoint>) -> Result<(), Usage
     }
     Err(UsageError(
         "this binary was built without the export of traces: remove --otlp-endpoint, use a release, or build with \
-         `--features otlp`"
+         `--profile dist --features full`"
             .to_owned(),
     ))
 }

@@ -166,7 +166,10 @@ impl HomeStore {
             }
             #[cfg(not(feature = "s3"))]
             Some(("s3", _)) => {
-                return Err("this program was built without S3; build it with `--features s3`".into());
+                return Err(
+                    "this program was built without S3; build it with `--profile dist --features full`"
+                        .into(),
+                );
             }
             Some(_) => return Err("expected a directory or s3://BUCKET/PREFIX".into()),
             None => {
