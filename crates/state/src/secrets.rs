@@ -138,7 +138,7 @@ pub(crate) fn are_unchanged(state: &State, session: &Session) -> bool {
     variables.all(|variable| {
         variable
             .secret
-            .is_ok_and(|secret| secret.changed < session.started)
+            .is_ok_and(|secret| was_set_before_start(secret, session))
     })
 }
 
@@ -196,7 +196,9 @@ impl State {
             ));
         };
         match self.secret(&SecretOwner::Templates.key(name)) {
-            Some(secret) if refers_to(current, name) && !evades_lock(session, current) => Ok(secret),
+            Some(secret) if refers_to(current, name) && !is_locked_away(secret, session, current) => {
+                Ok(secret)
+            }
             Some(_) | None => Err(format!(
                 "template {template} no longer gives secret {name} to this session; update the session, or create a new one"
             )),
@@ -204,15 +206,15 @@ impl State {
     }
 }
 
-/// Returns true if a template is locked, and an earlier version has given the owner of this session more control.
-fn evades_lock(session: &Session, template: &Template) -> bool {
-    let Some(lock) = template.lock_id() else {
-        return false;
-    };
-    let options = &session.options;
-    let own = &options.chosen.program;
-    let has_own_program = own.has_image || own.has_args || !own.env.is_empty() || !own.secrets.is_empty();
-    options.lock_id != Some(lock) || (has_own_program && options.template_version != template.version)
+/// Returns true if a session runs an outdated version of a locked template, and the value is newer than its last start. That
+/// version may reveal the value, and the operator may have replaced it for this reason.
+fn is_locked_away(secret: &Secret, session: &Session, template: &Template) -> bool {
+    let is_outdated = session.options.template_version != template.version;
+    template.lock_id().is_some() && is_outdated && !was_set_before_start(secret, session)
+}
+
+fn was_set_before_start(secret: &Secret, session: &Session) -> bool {
+    secret.changed < session.started
 }
 
 fn refers_to(template: &Template, name: &SecretName) -> bool {

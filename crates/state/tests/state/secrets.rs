@@ -140,14 +140,10 @@ fn template_never_refers_to_a_missing_secret() {
     );
 }
 
-/// Otherwise the owner of an old session could read each later value, also one that is meant for a locked template.
+/// Otherwise the owner of an old session could read each later value.
 #[test]
 fn old_session_gets_no_secret_that_was_withdrawn() {
-    for withdrawal in [
-        "template keyed",
-        "template keyed secrets=SHARED:key no-exec",
-        "delete-template keyed",
-    ] {
+    for withdrawal in ["template keyed", "delete-template keyed"] {
         let mut world = world();
         play(&mut world, "create s user=alice as=alice template=keyed\nobey a");
         play(&mut world, withdrawal);
@@ -156,26 +152,45 @@ fn old_session_gets_no_secret_that_was_withdrawn() {
     }
 }
 
-/// Regression: a session kept arguments that its template had forbidden since, and printed the new secret.
+/// Regression: an operator repaired a locked template and replaced its secret, but an old session printed the new value.
 #[test]
-fn own_program_gets_a_locked_secret_only_from_its_version() {
-    for (own, expected) in [("env=LD_PRELOAD", "SHARED="), ("", "SHARED=theirs")] {
+fn outdated_session_gets_no_new_value_of_a_locked_template() {
+    for first_version in ["", "no-exec"] {
         let mut world = world();
         play(
             &mut world,
-            "template keyed secrets=SHARED:key no-exec manifest={1}",
-        );
-        play(
-            &mut world,
-            &format!("create s user=alice as=alice template=keyed {own}"),
+            &format!(
+                "template keyed secrets=SHARED:key manifest={{1}} {first_version}
+                 create s user=alice as=alice template=keyed
+                 obey a
+                 template keyed secrets=SHARED:key manifest={{2}} no-exec
+                 restart s as=alice
+                 obey a -> start_session s generation 2"
+            ),
         );
         assert_eq!(variables(&world), "SHARED=theirs");
         play(
             &mut world,
-            "template keyed secrets=SHARED:key no-exec manifest={2}",
+            "secret key value=new
+             restart s as=alice -> no longer gives secret key",
         );
-        assert_eq!(variables(&world), expected);
+        assert_eq!(variables(&world), "SHARED=");
     }
+}
+
+#[test]
+fn update_gives_the_new_value_of_a_locked_template() {
+    let mut world = world();
+    play(
+        &mut world,
+        "template keyed secrets=SHARED:key manifest={1} no-exec
+         create s user=alice as=alice template=keyed
+         obey a
+         template keyed secrets=SHARED:key manifest={2} no-exec
+         secret key value=new
+         update s as=alice",
+    );
+    assert_eq!(variables(&world), "SHARED=new");
 }
 
 #[test]
