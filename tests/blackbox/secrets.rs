@@ -109,3 +109,20 @@ async fn deleted_session_has_no_variables_to_update() {
     let error = dev.cli_error(&["session", "restart", "s", "--update"]);
     assert!(error.contains("was deleted"), "{error}");
 }
+
+/// Regression: the client waited for 30 s, and its node repeated the rejected wake without a pause.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
+async fn client_learns_that_a_wake_lacks_a_secret() {
+    let dev = Dev::single();
+    let api = dev.api(0);
+    api.put("secrets/key", json!({ "value": "a" })).await.ok(201);
+    let spec = json!({ "command": ["sleep", "600"], "hibernate": "restart" });
+    let template = json!({ "metadata": { "name": "stops" }, "spec": spec });
+    api.post("templates", template).await.ok(201);
+    run(&dev, "session create stops --name s --secret A=key --wait");
+    run(&dev, "session hibernate s --wait");
+    run(&dev, "secret delete key");
+    let (_, _, error) = dev.cli(&["session", "exec", "s", "--", "true"]);
+    assert_eq!(error.matches("secret key does not exist").count(), 1, "{error}");
+}

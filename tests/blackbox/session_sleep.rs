@@ -34,6 +34,17 @@ async fn stopped_session_frees_room_and_its_visitor_waits() {
         assert!(page.contains(part), "no {part}: {page}");
     }
 
+    // Regression: each visit wrote to the log, and a waiting client did so without a pause.
+    let revision = async || -> u64 {
+        let response = node.get("sessions/first").await;
+        response.header("x-regent-index").parse().unwrap()
+    };
+    let before = revision().await;
+    for _ in 0..20 {
+        visit().await.is(503);
+    }
+    assert!(revision().await < before + 20);
+
     // The wake is queued, and needs no further visit.
     run(&dev, "session hibernate second --wait");
     runs_on(&dev, "first", "dev").await;

@@ -10,7 +10,6 @@ use axum::response::Response;
 use regent_state::operation::{CreateSession, PatchSession, SessionOperation};
 use regent_state::record::{self, Choices};
 use regent_state::{Operation, Outcome, Permission, RecordKind, Rejection, SessionFilter};
-use regent_types::next_action::{NextAction, NextRequest};
 use regent_types::session::{self as api, SessionState, WhenFull};
 use regent_types::{AgentId, Code, Revision, SessionId, SessionName, TemplateName, Time, UserName};
 use serde::Deserialize;
@@ -31,7 +30,7 @@ use crate::ids;
 use crate::relay::listed_ports;
 use crate::request::{Committed, ReadRequest, ReadView, WriteRequest};
 use crate::streams::browser::entry_link;
-use crate::streams::wake::{ended, next_action, session_of};
+use crate::streams::wake::{ended, next_action, other_request, session_of};
 
 /// Attempts to create a session with a generated name and an unchanged template. One almost always suffices.
 const ATTEMPTS: u32 = 4;
@@ -443,22 +442,10 @@ async fn propose_action(
     match request.propose(operation(action(name.clone(), id))).await {
         Ok(done) => action_reply(&done),
         Err(error) if error.problem().code == Code::WrongState => {
-            Err(error.with_next(other_request(&request, &name)))
+            Err(error.with_next(other_request(&request.app, &request.caller, &name)))
         }
         Err(error) => Err(error),
     }
-}
-
-/// Returns what the caller can request instead of an action that was rejected.
-fn other_request(request: &WriteRequest, name: &SessionName) -> Option<NextAction> {
-    let view = request.app.node().view();
-    next_action(
-        &request.app,
-        &view.state,
-        &request.caller,
-        view.state.session(name)?,
-    )
-    .filter(|next| next.request != NextRequest::None)
 }
 
 fn action(name: SessionName, id: Option<SessionId>) -> SessionOperation {

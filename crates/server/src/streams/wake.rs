@@ -6,7 +6,7 @@ use std::time::Duration;
 use regent_state::operation::{SessionAccess, SessionOperation};
 use regent_state::record::{self, Action, CommandState, Session};
 use regent_state::{Caller, Operation, Permission, Request, State};
-use regent_types::next_action::NextAction;
+use regent_types::next_action::{NextAction, NextRequest};
 use regent_types::session::SessionState;
 use regent_types::stream::PortTarget;
 use regent_types::{Code, SessionName};
@@ -57,7 +57,8 @@ pub(crate) async fn session_of(
 
 /// Wakes the session if it is hibernated. Returns immediately, or an error if waking has just failed.
 pub(crate) async fn wake(app: &AppState, caller: &AuthenticatedCaller, session: &Session) -> Result<()> {
-    if session.state.kind() != SessionState::Hibernated {
+    // A repeated wake would change nothing, and its entry in the log would make a waiting caller repeat it immediately.
+    if session.state.kind() != SessionState::Hibernated || session.waits_for_room() {
         return Ok(());
     }
     let failed_at = failed_wake(&app.node().view().state, session);
@@ -93,7 +94,7 @@ pub(crate) async fn wake(app: &AppState, caller: &AuthenticatedCaller, session: 
         Ok(_) => Ok(()),
         Err(rejection) => match ApiError::from(rejection) {
             // Another visit woke the session at the same time.
-            error if matches!(error.code(), Code::Changed | Code::WrongState) => Ok(()),
+            error if error.code() == Code::Changed => Ok(()),
             // The detail names the other sessions of the owner.
             error if is_guest && error.code() == Code::QuotaExceeded => Err(ApiError::new(
                 Code::QuotaExceeded,
@@ -103,7 +104,7 @@ pub(crate) async fn wake(app: &AppState, caller: &AuthenticatedCaller, session: 
                 error.code(),
                 "the session cannot wake; ask its owner",
             )),
-            error => Err(error),
+            error => Err(error.with_next(other_request(app, caller, &session.name))),
         },
     }
 }
@@ -200,6 +201,17 @@ pub(crate) fn next_action(
         return None;
     }
     regent_panics::catch(|| state.next_action(session, &caller.token, app.node().cluster_now())).ok()?
+}
+
+/// Returns what the caller can request instead of an action that was rejected.
+pub(crate) fn other_request(
+    app: &AppState,
+    caller: &AuthenticatedCaller,
+    name: &SessionName,
+) -> Option<NextAction> {
+    let state = &app.node().view().state;
+    let next = next_action(app, state, caller, state.session(name)?);
+    next.filter(|next| next.request != NextRequest::None)
 }
 
 /// Returns the error for a session that does not run yet.

@@ -163,7 +163,7 @@ impl Session {
     }
 
     /// Returns true if the session is in the fair queue, for a start or for a wake.
-    pub(crate) fn waits_for_room(&self) -> bool {
+    pub fn waits_for_room(&self) -> bool {
         self.is_queued() || matches!(self.state, SessionState::Hibernated { is_wanted: true, .. })
     }
 
