@@ -62,7 +62,7 @@ pub(in crate::http) fn apply(spec: &mut ManifestSpec, values: &BTreeMap<String, 
             ApiError::field(&field, format!("is required; give it as in --param {name}=VALUE"))
         })?;
         check_value(&field, parameter, &value)?;
-        // Kubernetes would insert the variable, which may be a secret of a locked template.
+        // On the Kubernetes agent of StreamSpace, this would insert the variable, which may be a secret of a locked template.
         if spec
             .env
             .iter()
