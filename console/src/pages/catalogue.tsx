@@ -1,10 +1,10 @@
 // The templates from which a user can start sessions. This is the first page of users.
 import { useEffect, useState } from 'preact/hooks';
-import { ApiProblem, send } from '../api/client';
 import type { Session, Template } from '../api/types';
 import { go, place, setQuery, to } from '../router';
 import { isCurrent } from '../session/actions';
 import { OwnSessions, SharedSessions } from '../session/cards';
+import { createWithUsualName } from '../session/create';
 import { readTemplate, sessions, templates } from '../state/live';
 import { isOperator, user } from '../state/login';
 import { categoryOf, matchesTemplate, resourcesOf, sizeOf, TemplateIcon, titleOf } from '../template';
@@ -76,17 +76,11 @@ function startsAtOnce({ manifest: { spec }, unavailable }: Template): boolean {
   return Boolean(spec.persistentHome) && !unavailable && (spec.parameters ?? []).every((one) => one.default != null);
 }
 
-/** Goes to the user's session of a template. Creates it if she has none, if possible under a name that she can remember. */
+/** Goes to the user's session of a template. Creates it if she has none. */
 async function start(template: Template): Promise<void> {
   const login = user.value?.username ?? '';
   const isOwn = (one: Session) => one.user === login && one.template === template.name && isCurrent(one);
-  const create = (name?: string) => send<Session>('POST', '/sessions', { template: template.name, name });
-  const createWithoutName = (error: Error) => {
-    if (error instanceof ApiProblem && ['session_exists', 'invalid_request'].includes(error.code)) return create();
-    throw error;
-  };
-  const name = `${login.split('@')[0]}-${template.name}`.toLowerCase().replace(/[^a-z0-9]+/g, '-');
-  const session = sessions.all.value.find(isOwn) ?? (await create(name).catch(createWithoutName));
+  const session = sessions.all.value.find(isOwn) ?? (await createWithUsualName(template.name));
   go(to(['sessions', session.name]));
 }
 

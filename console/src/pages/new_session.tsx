@@ -3,6 +3,7 @@ import { useState } from 'preact/hooks';
 import { send } from '../api/client';
 import type { Home, Session, Template } from '../api/types';
 import { go, place, to } from '../router';
+import { createWithUsualName } from '../session/create';
 import { useHomes } from '../state/homes';
 import { isOperator, user } from '../state/login';
 import { useSecrets } from '../state/secrets';
@@ -47,7 +48,11 @@ function SessionForm({ template }: { template: Template }) {
     if (['home', 'persistentHome', 'size', 'user'].includes(name)) setEntered({ ...entered, [name]: value.trim() });
   };
   const submit = async (values: Record<string, string>) => {
-    const session = await send<Session>('POST', '/sessions', bodyOf(template.name, values, spec.parameters));
+    const body = bodyOf(template.name, values, spec.parameters);
+    const isLikeTile = spec.persistentHome && isKept && !values.name && !values.user;
+    const session = await (isLikeTile
+      ? createWithUsualName(template.name, body)
+      : send<Session>('POST', '/sessions', body));
     go(to(['sessions', session.name]));
   };
   return (
