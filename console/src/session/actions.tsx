@@ -26,9 +26,14 @@ export function hasEnded(session: Session): boolean {
   return FINAL.includes(session.state);
 }
 
-/** Returns whether lists show the session by default. A lost one stays until its owner restarts or deletes it. */
+/**
+ * Returns whether lists show the session by default. A lost one, and a failed one with a persistent home, stay until their owner
+ * restarts or deletes them.
+ */
 export function isCurrent(session: Session): boolean {
-  return !hasEnded(session) || (session.state === 'lost' && !session.deleted);
+  if (!hasEnded(session)) return true;
+  if (session.deleted) return false;
+  return session.state === 'lost' || (session.state === 'failed' && session.persistentHome);
 }
 
 export function canRestart(session: Session): boolean {

@@ -318,20 +318,16 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 tag,
             };
             let mut sessions = client.all_sessions(&filter).await?;
-            // A session that was lost with its machine must not vanish from the eyes of its owner.
             if format == Format::Table && live.is_some() {
-                let lost = SessionFilter {
-                    state: Some(SessionState::Lost),
-                    live: None,
-                    ..filter.clone()
-                };
-                sessions.extend(
-                    client
-                        .all_sessions(&lost)
-                        .await?
-                        .into_iter()
-                        .filter(|session| !session.deleted),
-                );
+                for state in [SessionState::Lost, SessionState::Failed] {
+                    let ended = SessionFilter {
+                        state: Some(state),
+                        live: None,
+                        ..filter.clone()
+                    };
+                    let ended = client.all_sessions(&ended).await?;
+                    sessions.extend(ended.into_iter().filter(awaits_its_owner));
+                }
             }
             // Scripts pass the other formats to commands that a guest cannot run.
             if format == Format::Table && !shared && filter.tag.is_none() {
@@ -347,7 +343,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 sessions.dedup_by_key(|session| session.id);
             }
             output::records(format, &sessions, &COLUMNS, row)?;
-            let is_stuck = |session: &&Session| session.agent_offline || session.state == SessionState::Lost;
+            let is_stuck = |session: &&Session| session.agent_offline || awaits_its_owner(session);
             if format == Format::Table
                 && let Some(stuck) = sessions.iter().find(is_stuck)
             {
@@ -549,6 +545,12 @@ fn require_same_settings(request: &CreateSession, found: &Session, caller: &User
         "session {name} already exists with other tags or time limits; pass them to `regent session set {name}`"
     );
     Ok(())
+}
+
+/// Returns true if an ended session stays in the list until its owner restarts or deletes it.
+fn awaits_its_owner(session: &Session) -> bool {
+    let is_failed_workplace = session.state == SessionState::Failed && session.persistent_home;
+    !session.deleted && (session.state == SessionState::Lost || is_failed_workplace)
 }
 
 fn secret_reference(text: &str) -> Result<(String, SecretName), String> {
