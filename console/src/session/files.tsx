@@ -3,7 +3,7 @@ import { useEffect, useState } from 'preact/hooks';
 import { request } from '../api/client';
 import type { Session } from '../api/types';
 import { bytes, visible } from '../text';
-import { attempt, tell } from '../ui/dialog';
+import { ask, attempt, tell } from '../ui/dialog';
 import { download as save } from '../ui/download';
 import { Ago } from '../ui/show';
 import { type Column, Table } from '../ui/table';
@@ -46,9 +46,10 @@ export function Files({ session, shown }: { session: Session; shown: boolean }) 
   const [status, setStatus] = useState('Loading');
   const isRunning = session.programRuns === true;
 
+  const read = async (path: string) => parseList(await runReadOnly(session.name, ['sh', '-c', LIST, 'list', path]));
   const list = async (path: string) => {
     try {
-      const found = parseList(await runReadOnly(session.name, ['sh', '-c', LIST, 'list', path]));
+      const found = await read(path);
       setFolder(found.folder);
       if (!path) setHome(found.folder);
       setEntries(found.entries);
@@ -72,10 +73,18 @@ export function Files({ session, shown }: { session: Session; shown: boolean }) 
       const file = entry.isFolder ? undefined : (await unpack(archive))[0];
       save(file?.content ?? archive, file ? entry.name : `${entry.name}.tar`);
     });
-  const upload = (files: FileList | null) =>
+  const upload = (input: HTMLInputElement) =>
     attempt(async () => {
-      const chosen = [...(files ?? [])].map((file) => ({ name: file.name, content: file }));
-      if (chosen.length) await request(address(folder), { method: 'PUT', body: pack(chosen) });
+      const chosen = [...(input.files ?? [])].map((file) => ({ name: file.name, content: file }));
+      // Otherwise the browser ignores the next choice of the same files.
+      input.value = '';
+      if (!chosen.length) return;
+      // The table can be older than the folder.
+      const present = (await read(folder)).entries.map((entry) => entry.name);
+      const replaced = chosen.map((file) => file.name).filter((name) => present.includes(name));
+      const question = `This folder already has ${visible(replaced.join(', '))}.`;
+      if (replaced.length && !(await ask('Replace existing files?', question, 'Replace'))) return;
+      await request(address(folder), { method: 'PUT', body: pack(chosen) });
       await list(folder);
     });
 
@@ -125,7 +134,7 @@ export function Files({ session, shown }: { session: Session; shown: boolean }) 
         </button>
         <label class="button">
           Upload files
-          <input type="file" multiple onChange={(event) => upload(event.currentTarget.files)} />
+          <input type="file" multiple onChange={(event) => upload(event.currentTarget)} />
         </label>
       </header>
       <Table label="Files" records={entries} columns={columns} keyOf={(entry) => entry.name} empty={status} />

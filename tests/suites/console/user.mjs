@@ -85,6 +85,13 @@ await test('user', async (page, context) => {
   const file = { name: 'upload.txt', mimeType: 'text/plain', buffer: Buffer.from('from the browser') };
   await page.getByLabel('Upload files').setInputFiles(file);
   await page.getByText('upload.txt').waitFor();
+  // Regression: an upload replaced a file without a question.
+  await page.getByLabel('Upload files').setInputFiles({ ...file, name: 'note.txt' });
+  await page.getByRole('dialog').getByText('already has note.txt').waitFor();
+  await page.getByRole('dialog').getByRole('button', { name: 'Cancel' }).click();
+  const kept = page.waitForEvent('download');
+  await page.getByRole('button', { name: 'Download note.txt' }).click();
+  assert.equal(await text(await (await kept).createReadStream()), 'a42b\n');
 
   // Operators' pages: neither the console nor the API shows them.
   const pages = page.getByRole('navigation', { name: 'Pages' }).getByRole('link');
