@@ -118,13 +118,21 @@ impl GlobalOptions {
 /// Parses a list of at least one URL, and normalises them so that they can be compared.
 pub fn parse_urls(list: &str) -> anyhow::Result<Vec<String>> {
     let urls = list.split(',').map(str::trim).filter(|url| !url.is_empty());
-    let urls = urls.map(|url| Ok(parse_server(url)?.as_str().trim_end_matches('/').to_owned()));
-    let urls = urls.collect::<anyhow::Result<Vec<_>>>()?;
+    let urls = urls.map(base_url).collect::<anyhow::Result<Vec<_>>>()?;
     anyhow::ensure!(
         !urls.is_empty(),
         "--url (REGENT_URL) is empty: set it to the URL of a node"
     );
     Ok(urls)
+}
+
+/// Returns the URL of the node. Users also paste the address of a page of its console.
+fn base_url(text: &str) -> anyhow::Result<String> {
+    let url = parse_server(text)?;
+    if url.path_segments().and_then(|mut path| path.next()) == Some("console") {
+        return Ok(url.origin().ascii_serialization());
+    }
+    Ok(url.as_str().trim_end_matches('/').to_owned())
 }
 
 /// Returns TLS settings with this CA and this client certificate. Rejects a certificate without its key.
@@ -238,5 +246,19 @@ fn is_used(path: &[&str], option: &str) -> bool {
         ),
         "url" | "context" => connects && !runs_service,
         _ => connects,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_of_the_console_names_its_node() {
+        let urls = parse_urls("https://a:8000/console/homes?x#y, b/console, https://console/behind/proxy/");
+        assert_eq!(
+            urls.unwrap(),
+            ["https://a:8000", "http://b", "https://console/behind/proxy"]
+        );
     }
 }
