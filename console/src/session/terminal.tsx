@@ -4,18 +4,40 @@ import type { Session } from '../api/types';
 import { Execution, type ExitStatus } from './exec';
 
 /**
- * Starts the best shell that the session has. With tmux, the shell outlives the connection, and the next one returns to it. tmux has
- * no keys, no status line and no second screen here, so the user does not notice it, and can run her own.
+ * Makes tmux unobtrusive: no status line and no prefix, so the user can run her own. tmux skips lines when it draws fast output, so
+ * only its own history is complete. The wheel and the page keys scroll in that history, and any other key returns to the shell.
  */
+const TMUX_SETTINGS = `
+set -g status off
+set -g prefix None
+set -s escape-time 0
+set -s default-terminal screen-256color
+set -g history-limit 10000
+set -g mouse on
+set -g mode-keys emacs
+bind -n PageUp if -F "#{alternate_on}" "send PageUp" "copy-mode -eu"
+bind -n WheelUpPane if -F "#{mouse_any_flag}" "send -M" "if -F '#{alternate_on}' 'send -N 3 Up' 'copy-mode -e'"
+bind -n WheelDownPane if -F "#{mouse_any_flag}" "send -M" "if -F '#{alternate_on}' 'send -N 3 Down'"
+unbind -a -T copy-mode
+bind -T copy-mode PageUp send -X page-up
+bind -T copy-mode PageDown send -X page-down
+bind -T copy-mode WheelUpPane send -N 3 -X scroll-up
+bind -T copy-mode WheelDownPane send -N 3 -X scroll-down
+bind -T copy-mode Any "send -X cancel; send"
+`;
+
+/** Starts the best shell that the session has. With tmux, the shell outlives the connection, and the next one returns to it. */
 const SHELL = [
   'sh',
   '-c',
-  `shell=$(command -v bash || echo sh)
+  `settings=$1
+  shell=$(command -v bash || echo sh)
   set -- "$shell" -c '[ ! -r ~/.profile ] || . ~/.profile; unset TMUX TMUX_PANE; exec "$0"' "$shell"
   command -v tmux > /dev/null || exec "$@"
-  exec tmux -u -f /dev/null -L "regent-$(echo "$HOME" | cksum | tr -d ' ')" start \\; set -g status off \\; set -g prefix None \\; \\
-    set -s escape-time 0 \\; set -s default-terminal screen-256color \\; set -s terminal-overrides '*:smcup@:rmcup@:indn@' \\; \\
+  exec tmux -u -f /dev/null -L "regent-$(echo "$HOME" | cksum | tr -d ' ')" start \\; if -F 1 "$settings" \\; \\
     new-session -A -s console "$@"`,
+  'sh',
+  TMUX_SETTINGS,
 ];
 
 /** Loads the terminal in the background, so that it also opens if the node of this page fails later. */

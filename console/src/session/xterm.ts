@@ -14,17 +14,33 @@ export function open(area: HTMLElement) {
     fontSize: 13,
     scrollback: 10_000,
     screenReaderMode: true,
+    macOptionClickForcesSelection: true,
     theme: { background: '#14181b', foreground: '#e3e7e9', cursor: '#5cc2ba' },
   });
   const addon = new FitAddon();
   terminal.loadAddon(addon);
   const sheets = withStyleSheets(() => terminal.open(area));
   addon.fit();
+  selectWithoutModifier(terminal);
   const close = () => {
     terminal.dispose();
     document.adoptedStyleSheets = document.adoptedStyleSheets.filter((sheet) => !sheets.includes(sheet));
   };
   return { terminal, fit: () => addon.fit(), close };
+}
+
+/**
+ * Lets a plain drag select text, and passes clicks with Shift to the program. xterm.js does the opposite while a program reads the
+ * mouse, which tmux always does.
+ */
+function selectWithoutModifier(terminal: Terminal): void {
+  const isMac = navigator.platform.startsWith('Mac');
+  const swap = (event: MouseEvent) => {
+    if (terminal.modes.mouseTrackingMode === 'none') return;
+    const selects = !event.shiftKey;
+    Object.defineProperties(event, { shiftKey: { value: selects && !isMac }, altKey: { value: selects && isMac } });
+  };
+  terminal.element?.addEventListener('mousedown', swap, { capture: true });
 }
 
 /** Runs an action, and returns the style sheets that it created in the document. */

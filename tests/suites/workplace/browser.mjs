@@ -74,6 +74,32 @@ const steps = {
     await page.getByRole('link', { name: 'Details' }).click();
   },
 
+  /** Regression: lines of fast output were missing, and a reload lost all earlier ones. */
+  async scrollsBack() {
+    const page = tabs.console;
+    const shows = (text) => page.locator('.xterm-rows', { hasText: text }).waitFor();
+    await page.getByRole('link', { name: 'Terminal' }).click();
+    await shows('kept-42');
+    await page.locator('.xterm-helper-textarea').focus();
+    await page.keyboard.type('seq -f line-%g- 1001 1300\n');
+    await shows('line-1300-');
+    await page.reload();
+    await shows('line-1300-');
+    const visibleLines = async () => (await page.locator('.xterm-rows').innerText()).match(/line-\d+-/g) ?? [];
+    const seen = new Set(await visibleLines());
+    while (!seen.has('line-1001-')) {
+      const [top] = await visibleLines();
+      await page.keyboard.press('PageUp');
+      await page.locator('.xterm-rows > div').first().filter({ hasNotText: top }).waitFor();
+      await shows(top);
+      for (const line of await visibleLines()) seen.add(line);
+    }
+    assert.equal(seen.size, 300);
+    await page.keyboard.type('echo back-$kept\n');
+    await shows('back-42');
+    await page.getByRole('link', { name: 'Details' }).click();
+  },
+
   async openNotebook() {
     await openTool('notebook', 'JupyterLab');
     await notebook().locator('.jp-LauncherCard[data-category=Notebook]').first().click();

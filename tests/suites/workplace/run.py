@@ -34,6 +34,7 @@ def working_day(network):
         day = Day(nodes, network.laptop, browser)
         for step in (
             day.morning,
+            day.long_output,
             day.attack,
             day.pause,
             day.silent_node,
@@ -182,6 +183,9 @@ class Day:
     def save(self, word):
         self.browser("save")
         eventually(self.ssh, f"grep -q {word} project/notes.txt; grep -q {word} Untitled.ipynb")
+
+    def long_output(self):
+        self.browser("scrollsBack")
 
     def attack(self):
         """A page in the desktop's browser tries the ports of all tools."""
