@@ -12,6 +12,7 @@ import { Log } from '../session/log';
 import { noteOf, stateOf } from '../session/status';
 import { preload, Terminal } from '../session/terminal';
 import { sessions } from '../state/live';
+import { user } from '../state/login';
 import { TemplateIcon } from '../template';
 import { capitalised, withLocalTimes } from '../text';
 import { fullTime, Heading, State } from '../ui/show';
@@ -106,7 +107,9 @@ export function SessionPage({ name }: { name: string }) {
       </nav>
       {!opened.has(tab) && (
         <p class="empty">
-          This session belongs to {session.user}.{' '}
+          {session.user === user.value?.username
+            ? 'This tab connects when you ask.'
+            : `This session belongs to ${session.user}.`}{' '}
           <button type="button" onClick={choose}>
             Connect
           </button>
