@@ -40,7 +40,13 @@ async function answerUntil(answer, other) {
 
 async function addCell(text) {
   await notebook().locator('.jp-Notebook-footer').click();
-  await notebook().locator('.jp-Notebook .cm-content').last().fill(text);
+  const input = notebook().locator('.jp-Notebook .jp-Cell.jp-mod-active .cm-content');
+  await input.filter({ hasNotText: /\S/ }).waitFor();
+  // JupyterLab moves the focus to a new cell a moment later, and text that is typed in that moment goes nowhere.
+  for (let attempt = 1; (await input.innerText()).trim() !== text; attempt++) {
+    assert(attempt <= 5, 'the new cell takes no text');
+    await input.fill(text);
+  }
 }
 
 const steps = {
