@@ -102,7 +102,8 @@ class Events:
         self.rack.regent = self.rack.shared / "new"
         for machine in self.random.sample(self.rack.machines, 3):
             self.operator.wait_for_tolerance()
-            machine.run("install /opt/new /usr/bin/regent.new; mv /usr/bin/regent.new /usr/bin/regent")
+            # The disks are as full as the status accepts, and have no room for a copy of the program.
+            machine.run("mount --bind /opt/new /usr/local/bin/regent")
             machine.run(f"systemctl restart regent {AGENTS}")
         self.rack.eventually(self.rack.admin, "echo value | regent secret set key")
 
