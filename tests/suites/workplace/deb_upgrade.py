@@ -28,7 +28,10 @@ def nothing_restarts_or_is_lost(network):
     share_deb(network, "new", os.environ["REGENT_TEST_PACKAGES"])
     nodes = [network.boot() for _ in range(3)]
     for node in nodes:
-        node.run("apt-get install -y /opt/old.deb")
+        # The machines have the programs of the host, but their own /var/lib.
+        shell(f"cp -a /var/lib/dpkg {node.path('/var/lib')}")
+        node.run("mkdir -p /var/lib/apt/lists/partial; apt-get install -y /opt/old.deb")
+        node.run("cmp /opt/old $(command -v regent)")
     init_and_join(*nodes)
     eventually(assert_healthy, *nodes)
     laptop = network.laptop
@@ -86,6 +89,8 @@ def install(node, version):
     flags = "--allow-downgrades" if version == "old" else ""
     node.run(f"apt-get install -y {flags} /opt/{version}.deb; cmp /opt/{version} /usr/bin/regent")
     node.run("systemctl restart regent regent-agent@one")
+    for unit in "regent", "regent-agent@one":
+        node.run(f"cmp /opt/{version} /proc/$(systemctl show --value --property MainPID {unit})/exe")
 
 
 def share_deb(network, version, packages):
