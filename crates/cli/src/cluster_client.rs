@@ -214,11 +214,16 @@ pub(crate) fn note_overrides(context: &Context) {
     }
 }
 
-/// Adds the way to fix a missing or expired API token, an untrusted certificate or a wrong URL to an error.
+/// Adds the way to fix a missing or expired API token, an outdated node, an untrusted certificate or a wrong URL to an error.
 pub fn with_hint(error: anyhow::Error) -> anyhow::Error {
     let cause = error.downcast_ref::<regent_client::Error>();
-    let unauthenticated =
-        cause.is_some_and(|cause| cause.code() == Some(regent_types::Code::Unauthenticated));
+    let code = cause.and_then(regent_client::Error::code);
+    if code == Some(regent_types::Code::RouteNotFound) {
+        return error.context(
+            "the node runs an older version, or its URL has a wrong path: upgrade all nodes first, or correct the URL",
+        );
+    }
+    let unauthenticated = code == Some(regent_types::Code::Unauthenticated);
     match api_token() {
         _ if !unauthenticated => with_connection_hint(error),
         None => error.context("no valid login for this cluster: run `regent login`, or set REGENT_TOKEN"),
