@@ -32,13 +32,12 @@ const REMOVE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Show members, leader and problems of the cluster.
+    #[command(alias = "members")]
     Status {
         /// Print only the problems that need an operator, and exit with 1 if there is one.
         #[arg(long)]
         check: bool,
     },
-    /// Same as `status`.
-    Members,
     /// Create a join token for a new machine, and print how to use it.
     Add(add::AddArgs),
     /// Manage the names and the certificate under which browsers reach the cluster.
@@ -150,7 +149,7 @@ fn disk(m: &Member) -> Option<String> {
 pub(crate) async fn run(client: &Client, command: Command, format: Format) -> anyhow::Result<()> {
     match command {
         // Also works without a quorum.
-        Command::Status { check: false } | Command::Members => show(&client.cluster().await?, format),
+        Command::Status { check: false } => show(&client.cluster().await?, format),
         Command::Status { check: true } => check(&client.cluster().await?, format),
         Command::Add(args) => add::run(client, args, format).await,
         Command::BrowserAccess(command) => browser_access::run(client, command, format).await,
