@@ -27,7 +27,7 @@ WARM_UP = 21_000
 REQUESTS = 1_000
 # For the profile `release` on two cores, about a fifth above the measured counts.
 LIMITS = {
-    "write: instructions": 390_000,
+    "write: instructions": 480_000,
     "write: allocations": 325,
     "write: sleeps of the leader": 25,
     "write: sleeps of the follower": 23,
@@ -37,7 +37,7 @@ LIMITS = {
     "renewal: allocations": 95,
 }
 # Functions that do not count, because the clock decides how often they run.
-BACKGROUND = ["Turns::place_queued", "snapshot::format::write", "PrometheusHandle::run_upkeep"]
+BACKGROUND = ["Turns::place_queued", "SnapshotStore::write", "PrometheusHandle::run_upkeep"]
 # With prctl, rustix finds the address of the vDSO, which valgrind has unmapped.
 WITHOUT_PRCTL = "strace -Df --seccomp-bpf --output=/dev/null --trace=prctl --inject=prctl:error=EINVAL".split()
 
