@@ -173,14 +173,17 @@ pub(crate) async fn stop(runtime: &DockerRuntime, spec: &StartSpec) {
     runtime.stop(&spec.session_ref(), GRACE).await.unwrap();
 }
 
-/// Returns the next event other than progress reports.
+/// Returns the next event other than progress reports and notices of the memory limit.
 pub(crate) async fn next(events: &mut BoxStream<'static, RuntimeEvent>) -> RuntimeEvent {
     loop {
         let event = tokio::time::timeout(EVENT_TIMEOUT, events.next())
             .await
             .expect("an event before the timeout")
             .unwrap();
-        if !matches!(event, RuntimeEvent::Progress { .. }) {
+        if !matches!(
+            event,
+            RuntimeEvent::Progress { .. } | RuntimeEvent::OutOfMemory { .. }
+        ) {
             return event;
         }
     }
@@ -192,6 +195,20 @@ pub(crate) async fn next_exit(events: &mut BoxStream<'static, RuntimeEvent>) -> 
         RuntimeEvent::Exited { session, exit, .. } => (session.to_string(), exit),
         other => panic!("expected an exit, got {other:?}"),
     }
+}
+
+/// Returns the session of the next notice of the memory limit.
+pub(crate) async fn next_out_of_memory(events: &mut BoxStream<'static, RuntimeEvent>) -> String {
+    let notice = async {
+        loop {
+            if let RuntimeEvent::OutOfMemory { session, .. } = events.next().await.unwrap() {
+                return session.to_string();
+            }
+        }
+    };
+    tokio::time::timeout(EVENT_TIMEOUT, notice)
+        .await
+        .expect("a notice before the timeout")
 }
 
 /// Requests `/` from the main port of a session and returns the response body.

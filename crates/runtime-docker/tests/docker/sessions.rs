@@ -11,7 +11,7 @@ use regent_runtime::{
 };
 use regent_types::template::{ManifestMount, ManifestSecurity};
 
-use crate::agent::{SLEEP, TestAgent, next, next_exit, page, spec, stop, with_port};
+use crate::agent::{SLEEP, TestAgent, next, next_exit, next_out_of_memory, page, spec, stop, with_port};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
@@ -124,6 +124,7 @@ async fn every_exit_is_reported_with_its_cause() {
         ("ends-code".to_owned(), Exit::Code(3))
     );
 
+    let mut notices = runtime.watch();
     for start_id in 1..=OUT_OF_MEMORY_ATTEMPTS {
         let greedy = StartSpec {
             start_id: regent_types::StartId::new(1, start_id),
@@ -138,6 +139,7 @@ async fn every_exit_is_reported_with_its_cause() {
         }
         stop(&runtime, &greedy).await;
     }
+    assert_eq!(next_out_of_memory(&mut notices).await, "ends-memory");
 
     begin(spec(&agent.id, "ends-killed", SLEEP)).await;
     let at = Instant::now();
