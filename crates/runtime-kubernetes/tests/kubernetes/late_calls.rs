@@ -150,7 +150,11 @@ async fn check(action: Action, request: Request, name: &str, revision: u64) {
     let proxy = Proxy::start(&namespace).await;
     let old = namespace.open_with(proxy.options(&namespace)).await;
     let new = namespace.open().await;
-    let first = patched("first", "{}");
+    let first = StartSpec {
+        // The garbage collector may delete the pod first. A stop then sends a deletion only to shorten the grace period.
+        stop_timeout: Some(2 * GRACE),
+        ..patched("first", "{}")
+    };
     let target = first.session_ref();
     if action != Action::Start {
         old.start(&first).await.unwrap();
