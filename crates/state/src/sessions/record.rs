@@ -699,7 +699,7 @@ pub enum Note {
         /// Error of the last attempt.
         error: String,
     },
-    /// The program runs, but is not ready. Contains the condition, which completes "waiting for".
+    /// The program starts or runs, but is not ready. Contains the condition, which completes "waiting for".
     NotReady(String),
     /// The platform cannot run the program yet. Contains the condition, such as a machine or an image.
     Waiting(String),

@@ -119,7 +119,16 @@ pub(crate) fn apply_report(txn: &mut Txn<'_>, session: &Session, report: &Report
         ) => {
             let mut next = with_details();
             // An agent with nothing to explain sends no reason; the previous one stays.
-            if !report.reason.is_empty() {
+            let has_reason = !report.reason.is_empty();
+            let is_starting = matches!(
+                session.state,
+                SessionState::Starting { .. } | SessionState::Waking { .. }
+            );
+            let is_progress = has_reason && is_starting && report.state == ReportedState::Starting;
+            if is_progress && session.restarted {
+                // Users must still learn why it started again, and from which save.
+                next.note = Some(Box::new(Note::NotReady(as_condition(&report.reason))));
+            } else if has_reason {
                 next.reason = cut(report.reason.clone()).into();
                 next.note.take_if(|note| !matches!(**note, Note::NotReady(_)));
                 next.restarted = false;
@@ -135,5 +144,13 @@ pub(crate) fn apply_report(txn: &mut Txn<'_>, session: &Session, report: &Report
             }
             is_changed
         }
+    }
+}
+
+/// Returns the progress of a start in words that complete "waiting for".
+fn as_condition(progress: &str) -> String {
+    match progress.strip_prefix("waiting for ") {
+        Some(condition) => cut(condition.to_owned()),
+        None => cut(format!("its agent: {progress}")),
     }
 }
