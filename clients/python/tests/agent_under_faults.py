@@ -58,8 +58,13 @@ class Faults:
         return int(self.ledger.execute("SELECT count(*) FROM entries").fetchone()[0])
 
     async def progress(self, entries: int = 20) -> None:
+        """Waits for further entries. The timeout applies to each one, so a stall fails and a busy machine does not."""
         goal = min(self.entries() + entries, COMMANDS)
-        await wait_until(lambda: self.entries() >= goal)
+        while (booked := self.entries()) < goal:
+            await self.entry_after(booked)
+
+    async def entry_after(self, booked: int) -> None:
+        await wait_until(lambda: self.entries() > booked)
 
     async def leading_replica(self) -> int:
         lease = await self.client.request("GET", "/leases/agent%2Fledger")
