@@ -126,3 +126,46 @@ async fn client_learns_that_a_wake_lacks_a_secret() {
     let (_, _, error) = dev.cli(&["session", "exec", "s", "--", "true"]);
     assert_eq!(error.matches("secret key does not exist").count(), 1, "{error}");
 }
+
+/// Regression: nothing warned that the next crash or drain would end these sessions.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
+async fn status_names_sessions_that_could_not_start_again() {
+    let dev = Dev::single();
+    let api = dev.api(0);
+    let value = json!({ "value": "a" });
+    let lacking = async || {
+        let mut problems = dev.client().cluster().await.unwrap().problems;
+        problems.retain(|problem| problem.code == "session_lacks_secret");
+        problems.iter().map(ToString::to_string).collect::<String>()
+    };
+    let reason = |name| dev.json(&["session", "get", name])["reason"].to_string();
+    let template = |description| {
+        let env = json!([{ "name": "DB", "secret": "db" }]);
+        let spec = json!({ "description": description, "command": ["sleep", "600"], "allowExec": false, "env": env });
+        json!({ "metadata": { "name": "locked" }, "spec": spec })
+    };
+    api.put("secrets/db?scope=templates", value.clone()).await.ok(201);
+    api.post("templates", template("old")).await.ok(201);
+    run(&dev, "session create locked --name outdated --wait");
+    api.put("secrets/own", value.clone()).await.ok(201);
+    run(&dev, "session create sleep --name private --secret A=own --wait");
+
+    api.put("templates/locked", template("new")).await.ok(200);
+    assert_eq!(lacking().await, "");
+    api.put("secrets/db?scope=templates", value.clone()).await.ok(200);
+    run(&dev, "secret delete own");
+    let problems = lacking().await;
+    for name in ["outdated", "private"] {
+        assert!(
+            problems.contains(&format!("session {name} cannot start again")),
+            "{problems}"
+        );
+        assert!(reason(name).contains("cannot start again"), "{}", reason(name));
+    }
+
+    run(&dev, "session restart outdated --update --wait");
+    api.put("secrets/own", value).await.ok(201);
+    assert_eq!(lacking().await, "");
+    assert!(!reason("private").contains("secret"), "{}", reason("private"));
+}

@@ -176,6 +176,14 @@ impl State {
         of_template.chain(of_owner)
     }
 
+    /// Returns why the next start of a live session would fail for a secret. A crash or a move would then end the session.
+    pub fn lacking_secret(&self, session: &Session) -> Option<String> {
+        if session.state.is_ending() {
+            return None;
+        }
+        missing(self, session)
+    }
+
     fn secret_of_owner(&self, session: &Session, name: &SecretName) -> Result<&Secret, String> {
         let user = &session.user;
         let key = SecretOwner::User(session.user_id, user.clone()).key(name);

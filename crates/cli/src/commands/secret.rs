@@ -74,7 +74,11 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         Command::Set { name, scope } => {
             let secret = client.set_secret(scope.into(), &name, read_value(&name)?).await?;
             output::record(format, &secret, &COLUMNS, row)?;
-            output::note("sessions get this value at their next start");
+            output::note(if scope.for_templates {
+                "sessions get this value at their next start, unless `regent cluster status` asks to update them"
+            } else {
+                "sessions get this value at their next start"
+            });
             Ok(())
         }
         Command::List { scope } => {

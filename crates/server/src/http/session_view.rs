@@ -245,7 +245,10 @@ pub(super) fn view_in(
         };
         format!("its agent is being drained: the session {fate} {at}")
     });
-    for note in offline.into_iter().chain(drain).chain(files) {
+    let secret = state
+        .lacking_secret(record)
+        .map(|why| format!("it cannot start again: {why}"));
+    for note in offline.into_iter().chain(drain).chain(files).chain(secret) {
         shown.reason = match &*shown.reason {
             "" => note,
             reason => format!("{reason}; {note}"),

@@ -180,6 +180,9 @@ codes! {
         "end other sessions, add an agent, or run `regent session delete {id}`";
     SessionNotReady, "session_not_ready", "session", Warning, NONE,
         "read `regent session logs {id}`, and correct the program or the readiness check of its template";
+    SessionLacksSecret, "session_lacks_secret", "session", Warning, NONE,
+        "create the secret, or update the session with `regent session restart {id} --update`; otherwise its next restart or move \
+         ends it";
     HomeUnprotected, "home_unprotected", "home", Error, RESTART,
         "remove the cause that the message names; the next save follows automatically";
     SavesLate, "saves_late", "home", Error, RESTART,

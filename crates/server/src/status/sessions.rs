@@ -1,4 +1,4 @@
-//! Finds the sessions that are stuck between two states.
+//! Finds the sessions that are stuck between two states, or that could not start again.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -66,7 +66,16 @@ pub(super) fn find(state: &State, now: u64) -> Vec<Finding> {
             &format!("does not stop: {}", session.message()),
         ));
     }
+    found.extend(lacking_secrets(state).take(MAX_FINDINGS));
     found
+}
+
+fn lacking_secrets(state: &State) -> impl Iterator<Item = Finding> {
+    state.sessions().values().filter_map(|session| {
+        let why = state.lacking_secret(session)?;
+        let fault = format!("cannot start again: {why}");
+        Some(finding(ProblemCode::SessionLacksSecret, session, &fault))
+    })
 }
 
 fn waiting(state: &State, code: ProblemCode, is_selected: impl Fn(&Session) -> bool) -> Vec<Finding> {
