@@ -1,11 +1,14 @@
 //! Secrets reach the programs of sessions, and nothing else. The tests of `state` have their rules.
 
 use std::fs;
+use std::io::Write as _;
+use std::process::{Command, Stdio};
 
 use regent_harness::sessions::Scenarios;
-use regent_harness::{Dev, unpack};
+use regent_harness::{Dev, eventually_matches, regent, require_programs, unpack};
 use serde_json::json;
 
+use crate::hold_process::wait_for_exit;
 use crate::homes::run;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -168,4 +171,43 @@ async fn status_names_sessions_that_could_not_start_again() {
     api.put("secrets/own", value).await.ok(201);
     assert_eq!(lacking().await, "");
     assert!(!reason("private").contains("secret"), "{}", reason("private"));
+}
+
+/// Regression: the first line of a pasted key was stored, and the shell ran the others.
+#[tokio::test]
+#[ignore = "needs script"]
+async fn prompt_refuses_several_lines_and_keeps_them_from_the_shell() {
+    require_programs(&["script"]);
+    let dev = Dev::single();
+    for (name, pasted, status) in [("key", "begin\nbody\nend", 1), ("word", "one line\r\n", 0)] {
+        let log = dev.path().join(name);
+        let line = format!(
+            r#"{} secret set {name}; echo "status $?"; read next; echo "next <$next>""#,
+            regent()
+        );
+        let mut script = Command::new("script")
+            .args(["-qefc", &line])
+            .arg(&log)
+            .env("SHELL", "/bin/sh")
+            .env("REGENT_URL", &dev.file.nodes[0].http)
+            .env("REGENT_TOKEN", &dev.file.admin_token)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .spawn()
+            .unwrap();
+        let mut keyboard = script.stdin.take().unwrap();
+        let screen = async || fs::read_to_string(&log).unwrap_or_default();
+        for (shown, typed) in [
+            ("in one line: ".to_owned(), pasted),
+            (format!("status {status}"), "typed later\n"),
+            ("next <typed later>".to_owned(), ""),
+        ] {
+            eventually_matches(&shown, screen, |screen| screen.contains(&shown)).await;
+            keyboard.write_all(typed.as_bytes()).unwrap();
+        }
+        drop(keyboard);
+        wait_for_exit(&mut script).await;
+    }
+    let stored = run(&dev, "secret list");
+    assert!(stored.contains("word") && !stored.contains("key"), "{stored}");
 }

@@ -1,6 +1,9 @@
 //! `regent secret`: values that sessions get as variables. No argument takes a value, because others can see arguments.
 
 use std::io::{self, IsTerminal as _, Read as _};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Subcommand;
@@ -8,16 +11,19 @@ use regent_client::Client;
 use regent_types::SecretName;
 use regent_types::secret::{Secret, SecretScope};
 
+use crate::os;
 use crate::output::{self, Format};
 
 /// Bytes of the input that are read. Nodes refuse far less, and name their limit.
 const MAX_INPUT_BYTES: u64 = 64 << 10;
+/// Pause in the input after which a paste counts as complete. Over ssh, a paste arrives in parts.
+const PASTE_PAUSE: Duration = Duration::from_millis(300);
 
 const SET_HELP: &str = "\
 A value of one line loses its final line break. No command shows a value again.
 
 Examples:
-  regent secret set openai                                     Type or paste the value
+  regent secret set openai                                     Type or paste one line
   regent secret set deploy-key < id_ed25519                    Read it from a file
   regent session create demo --secret OPENAI_API_KEY=openai    Use it as a variable";
 
@@ -90,8 +96,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
 
 fn read_value(name: &SecretName) -> anyhow::Result<String> {
     if io::stdin().is_terminal() {
-        return rpassword::prompt_password(format!("Value of {name}, in one line: "))
-            .context("cannot read the value from the terminal; pipe it into the command");
+        return ask_for_value(name);
     }
     let mut bytes = Vec::new();
     let read = io::stdin().take(MAX_INPUT_BYTES).read_to_end(&mut bytes)?;
@@ -100,7 +105,42 @@ fn read_value(name: &SecretName) -> anyhow::Result<String> {
         "the value is too long for a secret"
     );
     let text = String::from_utf8(bytes).context("the value is not text; encode binary data with base64")?;
-    Ok(without_final_break(&text).to_owned())
+    // Editors on Windows put a byte order mark before the text.
+    let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
+    Ok(without_final_break(text).to_owned())
+}
+
+fn ask_for_value(name: &SecretName) -> anyhow::Result<String> {
+    const FAILED: &str = "cannot read the value from the terminal; pipe it into the command";
+    let value = rpassword::prompt_password(format!("Value of {name}, in one line: ")).context(FAILED)?;
+    let has_more_lines = discard_rest_of_paste().context(FAILED)?;
+    anyhow::ensure!(
+        !has_more_lines,
+        "the value has several lines, and was not stored; read it from a file: regent secret set {name} < FILE"
+    );
+    Ok(value)
+}
+
+/// Reads the terminal until it is quiet, and returns true if there was text. The shell would otherwise run the remaining lines of a
+/// pasted key, and keep them in its history.
+fn discard_rest_of_paste() -> io::Result<bool> {
+    let _terminal = os::RawTerminal::enter()?;
+    let (sender, receiver) = mpsc::sync_channel(0);
+    // A read cannot be cancelled, so this thread ends with the process.
+    thread::spawn(move || {
+        let mut buffer = [0; 4096];
+        while let Ok(size @ 1..) = os::read_stdin(&mut buffer) {
+            let is_text = !buffer[..size].trim_ascii().is_empty();
+            if sender.send(is_text).is_err() {
+                break;
+            }
+        }
+    });
+    let mut has_text = false;
+    while let Ok(is_text) = receiver.recv_timeout(PASTE_PAUSE) {
+        has_text |= is_text;
+    }
+    Ok(has_text)
 }
 
 /// Removes the line break that `echo` adds. A longer text keeps it, because programs reject a private key without it.
