@@ -360,7 +360,6 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         Command::Get { name } => {
             let session = client.session(&name).await?;
             output::record(format, &session, &COLUMNS, row)?;
-            note_kept_files(&session);
             if format == Format::Table
                 && let Some(next) = &session.next
             {
@@ -446,15 +445,6 @@ fn shares(format: Format, session: &Session) -> anyhow::Result<()> {
             or_dash(guests(s).as_ref()),
         ]
     })
-}
-
-fn note_kept_files(session: &Session) {
-    if let Some(until) = session.files_kept_until {
-        let name = &session.name;
-        output::note(&format!(
-            "its files are kept until {until}; `regent session restart {name}` starts it again"
-        ));
-    }
 }
 
 /// Creates a session. A repeated request with the same name returns the session that the first one has created.
