@@ -253,6 +253,10 @@ async fn agents_leases_templates_and_cluster(dev: &Dev) {
         dev.json(&["templates", "get", "mine"])["manifest"]["spec"]["args"],
         json!(["100"])
     );
+    std::fs::write(&file, dev.cli_output(&["template", "get", "mine"])).unwrap();
+    dev.cli_output(&["template", "apply", "--file", &file]);
+    let conflict = dev.cli_error(&["template", "apply", "--file", &file]);
+    assert!(conflict.contains("remove metadata.revision"), "{conflict}");
     dev.cli_output(&["template", "delete", "mine"]);
     assert!(
         dev.cli_error(&["template", "get", "mine"])

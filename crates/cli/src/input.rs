@@ -26,9 +26,14 @@ pub fn read(path: &Path) -> io::Result<String> {
     io::read_to_string(open(path)?)
 }
 
+/// Returns true if a text is one JSON value.
+pub(crate) fn is_json(text: &str) -> bool {
+    serde_json::from_str::<IgnoredAny>(text).is_ok()
+}
+
 /// Parses JSON or YAML.
 pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> anyhow::Result<T> {
-    if serde_json::from_str::<IgnoredAny>(text).is_ok() {
+    if is_json(text) {
         Ok(serde_json::from_str(text)?)
     } else {
         // Keeps texts such as the commit `1e5678`.

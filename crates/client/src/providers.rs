@@ -10,6 +10,7 @@ use regent_types::provider::{
     TestProvider,
 };
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::request::{ApiRequest, RetryPolicy};
 use crate::{Client, Error};
@@ -69,16 +70,34 @@ impl Client {
         self.fetch(sign_in(["auth", "device", "token"], &body)).await
     }
 
-    /// Creates or replaces an identity provider.
+    /// Creates or replaces an identity provider. Settings from a response replace only the revision that they are a copy of, and
+    /// keep the settings of newer versions.
     ///
     /// # Errors
-    /// [`Code::Forbidden`] for callers other than admins; [`Code::InvalidRequest`] with the invalid field.
+    /// [`Code::Forbidden`] for callers other than admins; [`Code::InvalidRequest`] with the invalid field; [`Code::Changed`] or
+    /// [`Code::ProviderNotFound`] for an outdated copy.
     pub async fn apply_provider(
         &self,
         name: &ProviderName,
         spec: &ProviderSpec,
     ) -> Result<IdentityProvider, Error> {
-        self.fetch(ApiRequest::put(["identity-providers", name.as_str()]).body(spec))
+        let settings = spec
+            .to_json()
+            .map_err(|error| Error::Configuration(error.to_string()))?;
+        self.apply_provider_settings(name, &settings).await
+    }
+
+    /// Like [`Client::apply_provider`], for settings that only the node interprets.
+    ///
+    /// # Errors
+    /// Those of [`Client::apply_provider`].
+    pub async fn apply_provider_settings(
+        &self,
+        name: &ProviderName,
+        settings: &Value,
+    ) -> Result<IdentityProvider, Error> {
+        let request = ApiRequest::put(["identity-providers", name.as_str()]);
+        self.fetch(request.based_on(&settings["revision"]).body(settings))
             .await
     }
 

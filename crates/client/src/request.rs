@@ -104,6 +104,12 @@ impl ApiRequest {
         self
     }
 
+    /// Marks a write whose body names the revision that it replaces. A retry could conflict with its own success.
+    pub(crate) fn based_on(self, revision: &serde_json::Value) -> Self {
+        let etag = revision.as_u64().map(|revision| format!("\"{revision}\""));
+        self.if_match(etag.as_deref())
+    }
+
     pub(crate) fn url(&self, server: &Url) -> Result<Url, Error> {
         // The URL standard removes these two segments, also if they are percent-encoded.
         if let Some(invalid) = self

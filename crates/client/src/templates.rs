@@ -4,6 +4,7 @@
 use regent_types::Code;
 use regent_types::TemplateName;
 use regent_types::template::{Manifest, Template, TemplateList};
+use serde_json::Value;
 
 use crate::page::{Page, fetch_all};
 use crate::request::ApiRequest;
@@ -16,10 +17,12 @@ impl Client {
     /// [`Code::Forbidden`] for callers other than operators; [`Code::AlreadyExists`]; [`Code::InvalidRequest`] with the
     /// invalid field.
     pub async fn create_template(&self, manifest: &Manifest) -> Result<Template, Error> {
-        self.fetch(ApiRequest::post(["templates"]).body(manifest)).await
+        self.fetch(ApiRequest::post(["templates"]).body(&json_of(manifest)?))
+            .await
     }
 
-    /// Creates or replaces a template.
+    /// Creates or replaces a template. A manifest from a response replaces only the revision that it is a copy of, and keeps the
+    /// settings of newer versions.
     ///
     /// ```no_run
     /// # async fn example(client: regent_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -30,27 +33,28 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Code::Forbidden`] for callers other than operators; [`Code::InvalidRequest`] with the invalid field.
+    /// [`Code::Forbidden`] for callers other than operators; [`Code::InvalidRequest`] with the invalid field;
+    /// [`Code::Changed`] or [`Code::TemplateNotFound`] for an outdated copy.
     pub async fn apply_template(&self, manifest: &Manifest) -> Result<Template, Error> {
-        self.apply_manifest(&manifest.metadata.name, manifest, false)
+        self.apply_manifest(&manifest.metadata.name, &json_of(manifest)?, false)
             .await
     }
 
-    /// Like [`Client::apply_template`], for a manifest that may have other keys; see [`Template::warnings`]. A dry run stores
-    /// nothing.
+    /// Like [`Client::apply_template`], for a manifest that only the node interprets. A dry run stores nothing.
     ///
     /// # Errors
     /// Those of [`Client::apply_template`].
     pub async fn apply_manifest(
         &self,
         name: &TemplateName,
-        manifest: &impl serde::Serialize,
+        manifest: &Value,
         dry_run: bool,
     ) -> Result<Template, Error> {
         let query = dry_run.then(|| ("dryRun", "true".to_owned()));
         self.fetch(
             ApiRequest::put(["templates", name.as_str()])
                 .query(query)
+                .based_on(&manifest["metadata"]["revision"])
                 .body(manifest),
         )
         .await
@@ -94,4 +98,10 @@ impl Client {
             .await
             .map(drop)
     }
+}
+
+fn json_of(manifest: &Manifest) -> Result<Value, Error> {
+    manifest
+        .to_json()
+        .map_err(|error| Error::Configuration(error.to_string()))
 }

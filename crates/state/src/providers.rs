@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use self::names::NameClaim;
 use crate::limits::{MAX_PROVIDERS, MAX_TOKENS, MAX_USERS};
-use crate::outcome::{Applied, Outcome, Rejection, check_limit};
+use crate::outcome::{Applied, Outcome, Rejection, check_limit, check_revision};
 use crate::policy::{self, Permission};
 use crate::record::{
     IdentityProvider, ProviderAccount, Quota, RenewalKey, Role, Subject, Timestamp, Usage, User,
@@ -73,8 +73,14 @@ impl SignOut {
 }
 
 /// Creates or replaces a provider. Ends the access of users whose issuer or rule has changed.
+///
+/// Unless `provider.changed` is 0, it is the revision that the stored provider must have.
 pub(crate) fn put(txn: &mut Txn<'_>, provider: &IdentityProvider) -> Applied {
     txn.authorize(Permission::ManageProviders)?;
+    if provider.changed != Revision(0) {
+        let stored = txn.state().require::<IdentityProvider>(&provider.name)?;
+        check_revision(stored.changed, Some(provider.changed))?;
+    }
     let old = txn.state().provider(&provider.name);
     if old.is_none() {
         check_limit(txn.state().providers().len(), MAX_PROVIDERS, "identity providers")?;

@@ -4,12 +4,14 @@
 //! typing error is rejected.
 
 mod known_fields;
+mod original;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use self::known_fields::KnownFields;
+pub(crate) use self::original::Original;
 
 /// Deserializes a response. Ignores unknown fields at any depth, also in types that reject them in a request.
 pub fn from_slice<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {

@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 
 use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
 use crate::auth::{Quota, Role, User, redacted_debug};
-use crate::{ProviderName, UserName, lenient};
+use crate::lenient::{self, Original};
+use crate::{ProviderName, Revision, UserName};
 
 /// Body of `PUT /identity-providers/{name}`. Claims are named directly, such as `email`, or by a JSON pointer, such as
 /// `/kubernetes.io/namespace`.
@@ -64,6 +65,22 @@ pub struct ProviderSpec {
     pub skip_userinfo: bool,
     /// The first rule that matches gives the role. If none matches, the sign-in fails.
     pub rules: Vec<RoleRule>,
+    /// Revision of the provider that these settings are a copy of. `PUT` answers 412 if the provider has changed since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
+    pub revision: Option<Revision>,
+    #[serde(skip)]
+    original: Original,
+}
+
+impl ProviderSpec {
+    /// Returns the body of a request. Settings from a response keep the fields and values that this version does not know.
+    ///
+    /// # Errors
+    /// If a list with such fields was changed.
+    pub fn to_json(&self) -> Result<Value, serde_json::Error> {
+        self.original.with_edits(self)
+    }
 }
 
 /// Gives a role to users with certain claims.
@@ -90,7 +107,7 @@ pub struct IdentityProvider {
     /// Unique name.
     pub name: ProviderName,
     /// The fields of `ProviderSpec`, without the client secret.
-    #[serde(flatten, deserialize_with = "lenient_spec")]
+    #[serde(flatten, deserialize_with = "lenient_spec", serialize_with = "whole_spec")]
     #[cfg_attr(feature = "openapi", schema(schema_with = shown_spec))]
     pub spec: ProviderSpec,
     /// True if a client secret is stored.
@@ -114,10 +131,17 @@ fn shown_spec() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
     schema
 }
 
-/// Deserializes the settings in a response without the fields of newer versions.
+/// Deserializes the settings in a response, which can have fields of newer versions.
 fn lenient_spec<'de, D: Deserializer<'de>>(from: D) -> Result<ProviderSpec, D::Error> {
     // Flattening has copied the fields, and with that left the deserializer of the response.
-    lenient::from_value(Value::deserialize(from)?).map_err(D::Error::custom)
+    let received = Value::deserialize(from)?;
+    let mut spec: ProviderSpec = lenient::from_value(received.clone()).map_err(D::Error::custom)?;
+    spec.original = Original::new(received, &spec).map_err(D::Error::custom)?;
+    Ok(spec)
+}
+
+fn whole_spec<S: Serializer>(spec: &ProviderSpec, to: S) -> Result<S::Ok, S::Error> {
+    spec.original.write(spec, to)
 }
 
 /// Response to `GET /identity-providers`.

@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::de::Error as _;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
 
 use crate::cidr::Cidr;
 use crate::duration::HumanDuration;
 pub use crate::health_check::{HealthCheck, HttpCheck, TcpCheck};
-use crate::lenient::{self, Fallback};
+use crate::lenient::{self, Fallback, Original};
 pub use crate::port::AppProtocol;
 pub use crate::resources::{ManifestFolder, Size};
 use crate::session::{HostLostPolicy, Placement, Resources, RestartPolicy, WhenFull};
-use crate::{Memory, SecretName, TemplateName, Time, UserName};
+use crate::{Memory, Revision, SecretName, TemplateName, Time, UserName};
 
 /// Maximum size of the image of an icon in bytes. Nodes keep icons in memory, and lists of templates contain them.
 pub const MAX_ICON_BYTES: usize = 64 << 10;
@@ -61,6 +61,18 @@ pub struct Manifest {
     pub metadata: ManifestMetadata,
     /// Specification of the sessions. Requires `baseImage`, `command` or both.
     pub spec: ManifestSpec,
+    #[serde(skip)]
+    original: Original,
+}
+
+impl Manifest {
+    /// Returns the body of a request. A manifest from a response keeps the fields and values that this version does not know.
+    ///
+    /// # Errors
+    /// If a list with such fields was changed.
+    pub fn to_json(&self) -> Result<Value, serde_json::Error> {
+        self.original.with_edits(self)
+    }
 }
 
 fn api_version() -> String {
@@ -78,6 +90,11 @@ fn kind() -> String {
 pub struct ManifestMetadata {
     /// Unique name of the template.
     pub name: TemplateName,
+    /// Revision of the template that this manifest is a copy of. `PUT` treats it as `If-Match`, unless the request has that header.
+    /// `POST` ignores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u64>))]
+    pub revision: Option<Revision>,
     /// Labels, up to 64.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
@@ -464,7 +481,7 @@ pub struct Template {
     /// `true` if Regent created the template.
     pub built_in: bool,
     /// Manifest of the template.
-    #[serde(deserialize_with = "lenient_manifest")]
+    #[serde(deserialize_with = "lenient_manifest", serialize_with = "whole_manifest")]
     pub manifest: Manifest,
     /// Time of creation.
     pub created_at: Time,
@@ -481,7 +498,8 @@ pub struct Template {
 
 /// Deserializes a manifest in a response, with fallbacks for the values of newer versions. Nodes and agents reject them.
 fn lenient_manifest<'de, D: Deserializer<'de>>(from: D) -> Result<Manifest, D::Error> {
-    let mut value = Value::deserialize(from)?;
+    let received = Value::deserialize(from)?;
+    let mut value = received.clone();
     let restart = lenient::take(value.get_mut("spec"), "restart");
     let on_host_lost = lenient::take(value.get_mut("spec"), "onHostLost");
     let hibernate = lenient::take(value.get_mut("spec"), "hibernate");
@@ -509,7 +527,12 @@ fn lenient_manifest<'de, D: Deserializer<'de>>(from: D) -> Result<Manifest, D::E
         port.viewer = viewer;
         port.app_protocol = protocol.unwrap_or_default();
     }
+    manifest.original = Original::new(received, &manifest).map_err(D::Error::custom)?;
     Ok(manifest)
+}
+
+fn whole_manifest<S: Serializer>(manifest: &Manifest, to: S) -> Result<S::Ok, S::Error> {
+    manifest.original.write(manifest, to)
 }
 
 impl Fallback for Viewer {
@@ -520,7 +543,6 @@ impl Fallback for HibernateMode {
     const UNKNOWN: Self = Self::Restart;
 }
 
-/// A client that writes the template back must not open its network.
 impl Fallback for Network {
     const UNKNOWN: Self = Self::None;
 }

@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use clap::Subcommand;
 use regent_client::{Client, DevicePoll};
 use regent_types::provider::{IdentityProvider, LinkAccounts, ProviderSpec, TestProvider};
-use regent_types::{ProviderName, UserName};
+use regent_types::{Code, ProviderName, UserName};
 use serde_json::{Map, Value, json};
 
 use super::login::{device_flow, read_jwt};
@@ -44,7 +44,8 @@ pub(crate) enum Command {
     },
     /// List identity providers.
     List,
-    /// Print an identity provider as JSON or YAML, without its client secret. The output can be edited and applied again.
+    /// Print an identity provider as JSON or YAML, without its client secret. The output can be edited and applied again,
+    /// unless the provider has changed since.
     Get {
         /// Name of the provider.
         name: ProviderName,
@@ -108,9 +109,17 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             let text =
                 input::read(&file).map_err(|e| UsageError(format!("cannot read {}: {e}", file.display())))?;
             let secret = client_secret_file.as_deref().map(secrets::read).transpose()?;
-            let (name, spec) = parse_provider(&text, secret)
+            let (name, settings) = parse_provider(&text, secret)
                 .with_context(|| format!("invalid provider in {}", file.display()))?;
-            output::record(format, &client.apply_provider(&name, &spec).await?, &COLUMNS, row)
+            match client.apply_provider_settings(&name, &settings).await {
+                Err(error) if matches!(error.code(), Some(Code::Changed | Code::ProviderNotFound)) => {
+                    Err(anyhow::Error::new(error).context(format!(
+                        "this copy of provider {name} is outdated; edit a new one from `regent provider get {name}`, or remove \
+                         `revision` to apply it as it is"
+                    )))
+                }
+                applied => output::record(format, &applied?, &COLUMNS, row),
+            }
         }
         Command::List => output::records(format, &client.providers().await?.providers, &COLUMNS, row),
         Command::Get { name } => output::document(format, &client.provider(&name).await?),
@@ -208,23 +217,25 @@ async fn test(
         .map_or(Ok(()), |reason| anyhow::bail!("the sign-in would fail: {reason}"))
 }
 
-/// Parses the name and the settings. Rejects the output of `get` if applying it would remove the client secret.
-fn parse_provider(text: &str, secret: Option<String>) -> anyhow::Result<(ProviderName, ProviderSpec)> {
+/// Returns the name, and the settings for the node to judge. Rejects the output of `get` if applying it would remove a secret.
+fn parse_provider(text: &str, secret: Option<String>) -> anyhow::Result<(ProviderName, Value)> {
     let mut keys: Map<String, Value> = input::parse(text)?;
     let name = serde_json::from_value(keys.remove("name").context("missing field `name`")?)?;
     let needs_secret = keys.remove("hasClientSecret") == Some(Value::Bool(true));
+    let needs_device_secret = keys.remove("hasDeviceClientSecret") == Some(Value::Bool(true));
+    if let Some(secret) = secret {
+        keys.insert("clientSecret".to_owned(), secret.into());
+    }
+    let settings = Value::Object(keys);
     anyhow::ensure!(
-        keys.remove("hasDeviceClientSecret") != Some(Value::Bool(true))
-            || keys.contains_key("deviceClientSecret"),
+        !needs_device_secret || !settings["deviceClientSecret"].is_null(),
         "deviceClientSecret is missing: add it, or set hasDeviceClientSecret to false to remove it"
     );
-    let mut spec: ProviderSpec = serde_json::from_value(keys.into())?;
-    spec.client_secret = secret.or(spec.client_secret);
     anyhow::ensure!(
-        !needs_secret || spec.client_secret.is_some(),
+        !needs_secret || !settings["clientSecret"].is_null(),
         "the client secret is missing: use --client-secret-file, or set hasClientSecret to false to remove it"
     );
-    Ok((name, spec))
+    Ok((name, settings))
 }
 
 #[cfg(test)]
@@ -234,18 +245,30 @@ mod tests {
     #[test]
     fn applying_the_output_of_get_needs_the_secret() {
         let (_, example) = APPLY_HELP.split_once('\n').unwrap();
-        let (name, spec) = parse_provider(example, None).unwrap();
-        assert!(parse_provider(&format!("{example}\n  isuer: x"), None).is_err());
+        let (name, settings) = parse_provider(example, None).unwrap();
         let provider = IdentityProvider {
             name,
-            spec,
+            spec: serde_json::from_value(settings).unwrap(),
             has_client_secret: true,
             has_device_client_secret: false,
         };
         let printed = serde_json::to_string(&provider).unwrap();
         let error = parse_provider(&printed, None).unwrap_err().to_string();
         assert!(error.contains("--client-secret-file"), "{error}");
-        let (_, spec) = parse_provider(&printed, Some("secret".to_owned())).unwrap();
-        assert_eq!(spec.client_secret.as_deref(), Some("secret"));
+        let (_, settings) = parse_provider(&printed, Some("secret".to_owned())).unwrap();
+        assert_eq!(settings["clientSecret"], "secret");
+    }
+
+    #[test]
+    fn settings_of_a_newer_node_survive_get_and_apply() {
+        let rules = json!([{ "claims": { "a": 1 }, "role": "auditor" }]);
+        let settings =
+            json!({ "issuer": "i", "userClaim": "sub", "rules": rules, "newer": 1, "revision": 7 });
+        let mut response = settings.clone();
+        response["name"] = "p".into();
+        response["hasClientSecret"] = false.into();
+        let provider: IdentityProvider = serde_json::from_value(response).unwrap();
+        let printed = serde_json::to_string(&provider).unwrap();
+        assert_eq!(parse_provider(&printed, None).unwrap().1, settings);
     }
 }

@@ -2,6 +2,7 @@
 
 pub mod apply;
 mod icons;
+mod scalars;
 
 use std::path::PathBuf;
 
@@ -38,7 +39,7 @@ pub(crate) enum Command {
     Install(LinuxOnly),
     /// List templates.
     List,
-    /// Print a template as JSON. The output can be edited and applied again.
+    /// Print a template as JSON. The output can be edited and applied again, unless the template has changed since.
     Get {
         /// Name of the template.
         name: TemplateName,

@@ -200,6 +200,31 @@ fn new_value_in_a_template_fails_only_requests() {
     assert!(serde_json::from_value::<Manifest>(manifest).is_err());
 }
 
+/// Regression: writing a template back dropped the settings that the client did not know.
+#[test]
+fn edited_template_keeps_the_settings_of_a_newer_node() {
+    let spec = json!({
+        "network": "intranet", "newer": true, "security": { "newer": 1 }, "description": "old",
+        "ports": [{ "containerPort": 1, "appProtocol": "grpc" }],
+    });
+    let mut expected = json!({ "metadata": { "name": "t", "revision": 7 }, "spec": spec });
+    let template =
+        json!({ "name": "t", "builtIn": false, "manifest": expected, "createdAt": TIME, "updatedAt": TIME });
+    let template: Template = serde_json::from_value(template).unwrap();
+    assert_eq!(json!(template)["manifest"], expected);
+
+    let mut manifest = template.manifest;
+    manifest.spec.description.clear();
+    manifest.spec.security.run_as_user = Some(5);
+    expected["spec"].as_object_mut().unwrap().remove("description");
+    expected["spec"]["security"]["runAsUser"] = 5.into();
+    assert_eq!(manifest.to_json().unwrap(), expected);
+
+    manifest.spec.ports[0].container_port = 2;
+    let error = manifest.to_json().unwrap_err().to_string();
+    assert!(error.contains("`ports`"), "{error}");
+}
+
 #[test]
 fn new_field_of_a_provider_fails_only_requests() {
     let spec = json!({ "issuer": "i", "userClaim": "sub", "rules": [{ "claims": {}, "role": "user" }] });

@@ -64,7 +64,8 @@ pub(super) async fn get(
 /// Create or replace an identity provider
 ///
 /// New rules apply from the next sign-in of each user. Revokes the tokens of users whose rule was changed or removed, and
-/// of all if `issuer`, `audiences`, `clientId`, `groupsClaim` or `trustEmail` changes. Requires the role admin.
+/// of all if `issuer`, `audiences`, `clientId`, `groupsClaim` or `trustEmail` changes. Answers 412 if `revision` is outdated.
+/// Requires the role admin.
 #[utoipa::path(put, path = "/api/v1/identity-providers/{name}", tag = "auth", operation_id = "applyIdentityProvider",
     request_body = api::ProviderSpec,
     params(("name" = ProviderName, Path, description = "Name of the provider")),
@@ -76,6 +77,7 @@ pub(super) async fn put(
 ) -> Result<Response> {
     request.authorize(Permission::ManageProviders)?;
     let mut spec: api::ProviderSpec = request.json()?;
+    let based_on = spec.revision.take();
     check(&spec)?;
     let client_secret = spec.client_secret.take().map(ClientSecret);
     let rules = (0..spec.rules.len())
@@ -87,7 +89,7 @@ pub(super) async fn put(
         settings: serde_json::json!(spec).to_string(),
         issuer: spec.issuer,
         client_secret,
-        changed: Revision(0),
+        changed: based_on.unwrap_or(Revision(0)),
         device_client_secret,
         rules,
     };
@@ -215,9 +217,11 @@ pub(super) async fn link_accounts(
 }
 
 pub(super) fn view(record: &record::IdentityProvider) -> Result<api::IdentityProvider> {
+    let mut spec = settings(record)?;
+    spec.revision = Some(record.changed);
     Ok(api::IdentityProvider {
         name: record.name.clone(),
-        spec: settings(record)?,
+        spec,
         has_client_secret: record.client_secret.is_some(),
         has_device_client_secret: record.device_client_secret.is_some(),
     })

@@ -176,7 +176,7 @@ pub(super) async fn put(
             format!("must be {name}, the name in the path"),
         ));
     }
-    let if_match = request.if_match()?;
+    let if_match = request.if_match()?.or(manifest.metadata.revision);
     put_manifest(&request, manifest, false, if_match, query.dry_run).await
 }
 
@@ -189,6 +189,7 @@ async fn put_manifest(
 ) -> Result<Response> {
     request.authorize(Permission::ChangeTemplate)?;
     let warnings = warnings::review(&request.json()?, &mut manifest)?;
+    manifest.metadata.revision = None;
     let icon = stored_icon(&std::mem::take(&mut manifest.spec.icon))?;
     let stored = stored(&manifest)?;
     let spec = &manifest.spec;
@@ -245,7 +246,9 @@ async fn put_manifest(
             .revalidate(&current.state, now)?
             .authorize(&current.state, Permission::ChangeTemplate)?;
         let template = operation.template(&current.state, Timestamp(now));
-        let template = template.map_err(|rejection| ApiError::from(rejection).at(current.revision))?;
+        let mut template = template.map_err(|rejection| ApiError::from(rejection).at(current.revision))?;
+        // The result is as recent as the manifest of the request.
+        template.changed = if_match.unwrap_or_default();
         let status = match current.state.template(&template.name) {
             Some(_) => StatusCode::OK,
             None => StatusCode::CREATED,
@@ -616,6 +619,7 @@ pub(super) fn installation(state: &regent_state::State, template: &record::Templ
 /// Converts a template. Returns `None` if the stored manifest cannot be parsed, which validation prevents.
 pub(super) fn view(record: &record::Template, shows_values: bool) -> Option<api::Template> {
     let mut manifest: Manifest = serde_json::from_str(&record.manifest.text).ok()?;
+    manifest.metadata.revision = Some(record.changed).filter(|revision| revision.0 > 0);
     manifest.spec.icon = record.settings.icon.as_deref().unwrap_or_default().into();
     if !shows_values {
         manifest.spec.pod_template.clear();

@@ -8,12 +8,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use futures::StreamExt as _;
 use regent_client::Client;
-use regent_types::template::{Manifest, Template};
+use regent_types::template::Template;
 use regent_types::{Code, TemplateName};
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use super::icons::{self, Icons};
+use super::scalars;
 use crate::usage_error::UsageError;
 use crate::{input, output};
 
@@ -87,6 +88,13 @@ pub async fn apply(client: &Client, paths: &[PathBuf], dry_run: bool) -> anyhow:
                     file,
                     anyhow::Error::new(error).context(format!("template {name}")),
                 );
+            }
+            Err(error) if matches!(error.code(), Some(Code::Changed | Code::TemplateNotFound)) => {
+                let advice = format!(
+                    "this copy of template {name} is outdated; edit a new one from `regent template get {name}`, \
+                     or remove metadata.revision to apply it as it is"
+                );
+                report.fail(file, anyhow::Error::new(error).context(advice));
             }
             Err(error) => return Err(error.into()),
         }
@@ -203,59 +211,32 @@ fn is_other_object(body: &Value) -> bool {
 
 /// Returns the manifests of a document: a manifest, or the output of `template get`, `template list` or `kubectl get`.
 fn manifests(text: &str) -> anyhow::Result<Vec<Value>> {
-    #[derive(Deserialize)]
-    struct Printed {
-        manifest: Manifest,
-    }
-    #[derive(Deserialize)]
-    struct List {
-        items: Vec<Manifest>,
-    }
     let mut value: Value = input::parse(text)?;
-    // Lists with an invalid item stay as they are, so that the server rejects only that item.
-    let items = if value["spec"].is_null()
+    if value.is_null() {
+        return Ok(Vec::new());
+    }
+    let mut texts = scalars::texts(text, &value)?;
+    if value["spec"].is_null()
         && let Some(items) = value.get_mut("items")
     {
         value = items.take();
-        input::parse::<List>(text).map(|list| list.items)
-    } else {
-        input::parse::<Vec<Manifest>>(text)
-    };
-    if let Ok(items) = items {
-        restore_texts(&mut value, &json!(items));
+        texts = texts["items"].take();
     }
-    let values = match value {
-        Value::Null => Vec::new(),
-        Value::Array(values) => values,
-        Value::Object(_) if is_other_object(&value) => vec![value],
-        _ => {
-            let typed = match value.get("manifest") {
-                Some(_) => json!({ "manifest": input::parse::<Printed>(text)?.manifest }),
-                None => json!(input::parse::<Manifest>(text)?),
-            };
-            restore_texts(&mut value, &typed);
-            vec![value]
-        }
+    let items: Vec<(Value, Value)> = match (value, texts) {
+        (Value::Null, _) => Vec::new(),
+        (Value::Array(values), Value::Array(texts)) => values.into_iter().zip(texts).collect(),
+        (value @ Value::Object(_), texts) => vec![(value, texts)],
+        _ => anyhow::bail!("expected a manifest with the keys `metadata` and `spec`"),
     };
-    values.into_iter().map(unwrap_manifest).collect()
-}
-
-/// Gives the values of a document the types that a manifest requires. Without a type, YAML reads the argument `1.10` as a number.
-fn restore_texts(value: &mut Value, typed: &Value) {
-    match value {
-        Value::Object(object) => {
-            for (key, value) in object {
-                restore_texts(value, &typed[key]);
-            }
+    let mut manifests = Vec::new();
+    for (mut item, texts) in items {
+        match item.get_mut("manifest") {
+            Some(manifest) => scalars::retype(manifest, &texts["manifest"]),
+            None => scalars::retype(&mut item, &texts),
         }
-        Value::Array(items) => {
-            for (n, item) in items.iter_mut().enumerate() {
-                restore_texts(item, &typed[n]);
-            }
-        }
-        _ if !typed.is_null() => value.clone_from(typed),
-        _ => {}
+        manifests.push(unwrap_manifest(item)?);
     }
+    Ok(manifests)
 }
 
 /// Returns the manifest inside a printed template, with all keys that were added beside it.
@@ -277,6 +258,7 @@ fn unwrap_manifest(mut value: Value) -> anyhow::Result<Value> {
             "manifest",
             "createdAt",
             "updatedAt",
+            "unavailable",
             "warnings",
         ]
         .contains(&key.as_str())
@@ -290,6 +272,8 @@ fn unwrap_manifest(mut value: Value) -> anyhow::Result<Value> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn all(text: &str) -> Vec<anyhow::Result<Vec<Value>>> {
@@ -305,7 +289,8 @@ mod tests {
             json!({ "metadata": { "name": "a" }, "spec": { "args": ["1.10", "no", "0755"], "other": 1 } });
         let block = "metadata:\n  name: a\nspec:\n  args: [1.10, no, 0755]\n  other: 1\n";
         let flow = "{metadata: {name: a}, spec: {args: [1.10, no, 0755], other: 1}}";
-        let printed = json!({ "name": "a", "builtIn": false, "manifest": expected });
+        let printed =
+            json!({ "name": "a", "builtIn": false, "unavailable": "no agent", "manifest": expected });
         for text in [
             format!("\u{feff}# Two\n---\n{block}--- # next\n{flow}\n...\n---\n"),
             format!("%YAML 1.2\n--- {flow}\n...\n{block}").replace('\n', "\r\n"),
@@ -320,11 +305,23 @@ mod tests {
         }
     }
 
+    /// Regression: a value of a newer node, and a key without a value, were errors.
+    #[test]
+    fn unknown_and_empty_values_reach_the_node() {
+        let text = "metadata: {name: 7, revision: 12}\nspec:\n  allowedUsers:\n  description:\n  network: intranet\n  \
+                    newer: {a: 1}\n  ports: [{containerPort: '80'}]\n  tags: [1.10, no]\n";
+        let spec = json!({
+            "allowedUsers": null, "description": null, "network": "intranet", "newer": { "a": 1 },
+            "ports": [{ "containerPort": 80 }], "tags": ["1.10", "no"],
+        });
+        let expected = json!({ "metadata": { "name": "7", "revision": 12 }, "spec": spec });
+        assert_eq!(manifests(text).unwrap(), [expected]);
+    }
+
     #[test]
     fn invalid_document_fails_alone_and_names_its_line() {
-        let results = all(
-            "a: [\n---\n{metadata: {name: a}, spec: {}}\n---\nmetadata: {name: a}\nspec: {network: no}\n",
-        );
+        let results =
+            all("a: [\n---\n{metadata: {name: a}, spec: {}}\n---\nmetadata: {name: a}\nspec: {args: [a}\n");
         assert!(results[0].is_err() && results[1].is_ok());
         let error = results[2].as_ref().unwrap_err().to_string();
         assert!(error.contains("line 6"), "{error}");

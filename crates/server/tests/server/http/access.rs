@@ -152,3 +152,24 @@ async fn guest_sees_no_details_of_a_shared_session() {
     assert_eq!(bob.get(list).await.ok(200)["total"], 0);
     get().await.is(403);
 }
+
+/// Regression: an old copy removed the restriction that a colleague had added.
+#[tokio::test]
+async fn stale_copy_of_a_template_is_a_conflict() {
+    const PATH: &str = "/api/v1/templates/t";
+    let node = Node::start().await;
+    put_template(&node, json!({})).await;
+    let stale = node.get(PATH).await.ok(200)["manifest"].take();
+    put_template(&node, json!({ "allowExec": false })).await;
+    node.put(PATH, stale.clone()).await.problem(412, "changed");
+
+    let current = node.get(PATH).await.ok(200)["manifest"].take();
+    assert_eq!(current["spec"]["allowExec"], false);
+    node.put(PATH, current).await.is(200);
+
+    node.delete(PATH).await.is(204);
+    node.put(PATH, stale.clone())
+        .await
+        .problem(404, "template_not_found");
+    node.post("/api/v1/templates", stale).await.is(201);
+}

@@ -413,3 +413,13 @@ async fn unsafe_settings_are_refused() {
         );
     }
 }
+
+#[tokio::test]
+async fn stale_copy_of_a_provider_is_a_conflict() {
+    let (node, issuer) = start().await;
+    let revision = node.get(PROVIDER).await.ok(200)["revision"].take();
+    let copy = changed(issuer.spec(json!({})), json!({ "revision": revision }));
+    node.put(PROVIDER, copy.clone()).await.is(200);
+    node.put(PROVIDER, copy).await.problem(412, "changed");
+    node.put(PROVIDER, issuer.spec(json!({}))).await.is(200);
+}
