@@ -10,7 +10,7 @@ spec:
   displayName: Database
   category: Data
   tags: [relational]
-  colour: blue
+  kasmvnc: blue
   allowEnv: false
   allowExec: false
   sizes: [{name: small, resources: {cpu: 250m, memory: 256Mi}}, {name: large, resources: {memory: 1Gi}}]
@@ -51,7 +51,7 @@ await test('everyday', async (page) => {
     .setInputFiles({ name: 'icon.svg', mimeType: 'image/svg+xml', buffer: Buffer.from(ICON) });
   await button('Remove the icon').waitFor();
   await button('Check').click();
-  await page.getByRole('status').getByText('colour').waitFor();
+  await page.getByRole('status').getByText('kasmvnc').waitFor();
   assert.equal((await api('GET', '/templates/database')).status, 404);
   await checkAccess(page);
   await button('Save template').click();

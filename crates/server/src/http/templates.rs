@@ -3,10 +3,11 @@
 //! A manifest has the format of StreamSpace. It is validated and serialized again before it is proposed, so
 //! that every stored manifest can be parsed.
 
+mod catalogues;
+mod keys;
 pub(super) mod parameters;
 mod room;
 pub(super) mod variables;
-mod warnings;
 
 use std::sync::Arc;
 
@@ -151,13 +152,12 @@ pub(super) fn find_usable<'a>(
     params(WriteQuery, ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 201, description = "The template", body = api::Template), WriteProblems))]
 pub(super) async fn create(Query(query): Query<WriteQuery>, request: WriteRequest) -> Result<Response> {
-    put_manifest(&request, request.json()?, true, None, query.dry_run).await
+    put_manifest(&request, submitted(&request)?, true, None, query.dry_run).await
 }
 
 /// Create or replace a template
 ///
-/// A key without effect gives a warning, unless it may be meant to protect sessions: then the answer is 400. Requires the role
-/// operator.
+/// Answers 400 for an unknown key. Some keys of Kubernetes and StreamSpace only give a warning. Requires the role operator.
 #[utoipa::path(put, path = "/api/v1/templates/{name}", tag = "templates", operation_id = "applyTemplate",
     request_body = Manifest,
     params(("name" = TemplateName, Path, description = "Template name; must match `metadata.name`"), WriteQuery,
@@ -169,26 +169,42 @@ pub(super) async fn put(
     Query(query): Query<WriteQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let manifest: Manifest = request.json()?;
-    if manifest.metadata.name != name {
+    let submitted = submitted(&request)?;
+    let metadata = &submitted.manifest.metadata;
+    if metadata.name != name {
         return Err(ApiError::field(
             "metadata.name",
             format!("must be {name}, the name in the path"),
         ));
     }
-    let if_match = request.if_match()?.or(manifest.metadata.revision);
-    put_manifest(&request, manifest, false, if_match, query.dry_run).await
+    let if_match = request.if_match()?.or(metadata.revision);
+    put_manifest(&request, submitted, false, if_match, query.dry_run).await
+}
+
+/// The manifest of a request, with the warnings about it.
+struct Submitted {
+    manifest: Manifest,
+    warnings: Vec<String>,
+}
+
+fn submitted(request: &WriteRequest) -> Result<Submitted> {
+    request.authorize(Permission::ChangeTemplate)?;
+    let mut warnings = keys::check(&request.json()?)?;
+    let mut manifest: Manifest = request.json()?;
+    warnings.extend(catalogues::adapt(&mut manifest.spec));
+    Ok(Submitted { manifest, warnings })
 }
 
 async fn put_manifest(
     request: &WriteRequest,
-    mut manifest: Manifest,
+    Submitted {
+        mut manifest,
+        warnings,
+    }: Submitted,
     create_only: bool,
     if_match: Option<Revision>,
     dry_run: bool,
 ) -> Result<Response> {
-    request.authorize(Permission::ChangeTemplate)?;
-    let warnings = warnings::review(&request.json()?, &mut manifest)?;
     manifest.metadata.revision = None;
     let icon = stored_icon(&std::mem::take(&mut manifest.spec.icon))?;
     let stored = stored(&manifest)?;
