@@ -11,7 +11,7 @@ pub(super) mod variables;
 
 use std::sync::Arc;
 
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -25,6 +25,7 @@ use regent_types::template::HealthCheck;
 use regent_types::template::{self as api, Manifest, Network};
 use regent_types::{Revision, TemplateName};
 use serde::Deserialize;
+use serde_json::Value;
 use utoipa::IntoParams;
 
 use crate::api::error::{ApiError, Result};
@@ -157,7 +158,8 @@ pub(super) async fn create(Query(query): Query<WriteQuery>, request: WriteReques
 
 /// Create or replace a template
 ///
-/// Answers 400 for an unknown key. Some keys of Kubernetes and StreamSpace only give a warning. Requires the role operator.
+/// Answers 400 for an unknown key. Some keys of Kubernetes and StreamSpace only give a warning. `null` means absent, but
+/// is an error for a key that restricts sessions. Requires the role operator.
 #[utoipa::path(put, path = "/api/v1/templates/{name}", tag = "templates", operation_id = "applyTemplate",
     request_body = Manifest,
     params(("name" = TemplateName, Path, description = "Template name; must match `metadata.name`"), WriteQuery,
@@ -189,8 +191,15 @@ struct Submitted {
 
 fn submitted(request: &WriteRequest) -> Result<Submitted> {
     request.authorize(Permission::ChangeTemplate)?;
-    let mut warnings = keys::check(&request.json()?)?;
-    let mut manifest: Manifest = request.json()?;
+    let given: Value = request.json()?;
+    let mut cleaned = given.clone();
+    let mut warnings = keys::check(&mut cleaned)?;
+    let mut manifest: Manifest = if cleaned == given {
+        // Only the text shows a repeated key.
+        request.json()?
+    } else {
+        crate::api::body::parse(&HeaderMap::new(), cleaned.to_string().as_bytes())?
+    };
     warnings.extend(catalogues::adapt(&mut manifest.spec));
     Ok(Submitted { manifest, warnings })
 }

@@ -1,6 +1,7 @@
 //! Checks the keys of a manifest against its schema, for all clients of the API.
 //!
 //! Invariant: a key is either known, listed in [`FOREIGN`], or an error. A misspelt key would otherwise leave its default in force.
+//! A key without a value is absent, unless its absence would lift a restriction.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -30,6 +31,25 @@ const FOREIGN: [&str; 16] = [
     "spec.webapp",
     "status",
 ];
+/// Keys whose absence lifts a restriction. So does that of each key in `placement` and `security`.
+const RESTRICTIONS: [&str; 16] = [
+    "allowArgs",
+    "allowEnv",
+    "allowExec",
+    "allowedGroups",
+    "allowedImages",
+    "allowedUsers",
+    "choices",
+    "exclusive",
+    "maxSessionDuration",
+    "network",
+    "placement",
+    "podTemplate",
+    "readOnly",
+    "secret",
+    "security",
+    "sizes",
+];
 /// Names of GPUs in Kubernetes, which count as `gpu`.
 const GPU_RESOURCES: [&str; 2] = ["amd.com/gpu", "nvidia.com/gpu"];
 /// Fields of a pod that people expect in `spec`.
@@ -54,27 +74,31 @@ static SCHEMAS: LazyLock<BTreeMap<String, Value>> = LazyLock::new(|| {
     schemas.into_iter().map(as_json).collect()
 });
 
-/// Rejects a request body with an unknown key. Returns a warning for each part that has no effect.
-pub(super) fn check(body: &Value) -> Result<Vec<String>> {
+/// Rejects a request body with an unknown key, and removes its keys without a value. Returns a warning for each part that has no
+/// effect.
+pub(super) fn check(body: &mut Value) -> Result<Vec<String>> {
     let mut warnings = Vec::new();
     check_below("", body, &SCHEMAS[&*Manifest::name()], &mut warnings)?;
     Ok(warnings)
 }
 
-fn check_below(path: &str, value: &Value, schema: &Value, warnings: &mut Vec<String>) -> Result<()> {
-    for (n, item) in value.as_array().into_iter().flatten().enumerate() {
+fn check_below(path: &str, value: &mut Value, schema: &Value, warnings: &mut Vec<String>) -> Result<()> {
+    for (n, item) in value.as_array_mut().into_iter().flatten().enumerate() {
         check_below(&format!("{path}[{n}]"), item, &schema["items"], warnings)?;
     }
-    let Some((object, known)) = value.as_object().zip(properties(schema)) else {
+    let Some((object, known)) = value.as_object_mut().zip(properties(schema)) else {
         return Ok(());
     };
     let is_resource = known.contains_key("cpuRequest");
     let has_groups = is_resource && !path.ends_with("limits") && !path.ends_with("requests");
-    for (key, value) in object {
+    for (key, value) in &mut *object {
         let key: String = key.chars().take(MAX_KEY_CHARS).collect();
         let field = field_name(path, &key);
         let is_group = has_groups && matches!(key.as_str(), "limits" | "requests");
         if let Some(schema) = known.get(&key).or(is_group.then_some(schema)) {
+            if let Some(message) = empty_restriction(path, &key, value) {
+                return Err(ApiError::field(field, message));
+            }
             check_below(&field, value, schema, warnings)?;
         } else if field == "spec.capabilities" {
             warnings.push(format!(
@@ -87,6 +111,7 @@ fn check_below(path: &str, value: &Value, schema: &Value, warnings: &mut Vec<Str
             return Err(ApiError::field(field, message));
         }
     }
+    object.retain(|_, value| !value.is_null());
     if has_groups {
         for group in ["limits", "requests"] {
             warnings.extend(replaced_amount(&field_name(path, group), group, object));
@@ -101,6 +126,23 @@ fn field_name(path: &str, key: &str) -> String {
     } else {
         format!("{path}.{key}")
     }
+}
+
+/// Returns the error for a restriction that has lost its value, for example with the last line of a list.
+fn empty_restriction(path: &str, key: &str, value: &Value) -> Option<&'static str> {
+    if path == "spec" && matches!(key, "allowedUsers" | "allowedGroups") {
+        return value
+            .is_null()
+            .then_some("has no value; list the names, or write [] to admit none");
+    }
+    let is_list_of_allowed = matches!(key, "allowedGroups" | "allowedImages" | "choices");
+    if is_list_of_allowed && value.as_array().is_some_and(Vec::is_empty) {
+        return Some("is empty; add an entry, or remove the key to lift the restriction");
+    }
+    let is_restriction =
+        RESTRICTIONS.contains(&key) || path.ends_with("placement") || path.ends_with("security");
+    (is_restriction && value.is_null())
+        .then_some("has no value; give it one, or remove the key to lift the restriction")
 }
 
 /// Names the right key for an unknown one, or else all keys of its object.
@@ -186,8 +228,8 @@ mod tests {
         let text = format!(
             r#"{{"metadata":{{"name":"t","labels":{{"any":""}}}},"spec":{{"baseImage":"a",{more}}}}}"#
         );
-        let body = serde_json::from_str(&text).unwrap();
-        let warnings = check(&body).map_err(|error| error.problem().detail.clone())?;
+        let mut body: Value = serde_json::from_str(&text).unwrap();
+        let warnings = check(&mut body).map_err(|error| error.problem().detail.clone())?;
         Ok((serde_json::from_value(body).unwrap(), warnings.join("\n")))
     }
 
@@ -227,14 +269,57 @@ mod tests {
         }
     }
 
+    /// Regression: `description:` without a value was an error.
+    #[test]
+    fn key_without_a_value_is_absent() {
+        let empty = r#""description":null,"tags":null,"allowImage":null,"defaultResources":{"limits":null},
+            "env":[{"name":"A","value":null}],"podTemplate":{"spec":{"hostname":null}}"#;
+        let absent = r#""env":[{"name":"A"}],"podTemplate":{"spec":{"hostname":null}}"#;
+        let (manifest, warnings) = checked(empty).unwrap();
+        assert_eq!(
+            json!(manifest.spec.pod_template),
+            json!({ "spec": { "hostname": null } })
+        );
+        assert_eq!((manifest, warnings), checked(absent).unwrap());
+    }
+
+    #[test]
+    fn empty_restriction_is_an_error() {
+        for (more, field) in [
+            (r#""allowedUsers":null"#, "spec.allowedUsers"),
+            (r#""allowedGroups":null"#, "spec.allowedGroups"),
+            (r#""allowedImages":[]"#, "spec.allowedImages"),
+            (r#""allowExec":null"#, "spec.allowExec"),
+            (r#""network":null"#, "spec.network"),
+            (r#""placement":{"labels":null}"#, "spec.placement.labels"),
+            (r#""security":{"runtime":null}"#, "spec.security.runtime"),
+            (r#""env":[{"name":"A","secret":null}]"#, "spec.env[0].secret"),
+            (
+                r#""parameters":[{"name":"A","choices":[]}]"#,
+                "spec.parameters[0].choices",
+            ),
+            (
+                r#""sizes":[{"name":"a","allowedGroups":null}]"#,
+                "spec.sizes[0].allowedGroups",
+            ),
+            (
+                r#""sizes":[{"name":"a","allowedGroups":[]}]"#,
+                "spec.sizes[0].allowedGroups",
+            ),
+        ] {
+            let error = checked(more).unwrap_err();
+            assert!(error.starts_with(&format!("{field}: ")), "{more}: {error}");
+        }
+    }
+
     #[test]
     fn foreign_key_gives_a_warning() {
-        let body = json!({
+        let mut body = json!({
             "metadata": { "name": "t", "namespace": "n", "uid": "1", "creationTimestamp": null },
             "spec": { "kasmvnc": { "port": 1 }, "capabilities": ["Audio"], "podTemplate": { "spec": { "any": 1 } } },
             "status": { "valid": true },
         });
-        let warnings = check(&body).unwrap();
+        let warnings = check(&mut body).unwrap();
         assert_eq!(warnings.len(), 6, "{warnings:?}");
     }
 

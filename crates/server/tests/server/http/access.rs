@@ -173,3 +173,13 @@ async fn stale_copy_of_a_template_is_a_conflict() {
         .problem(404, "template_not_found");
     node.post("/api/v1/templates", stale).await.is(201);
 }
+
+#[tokio::test]
+async fn empty_value_never_opens_a_template() {
+    let node = Node::start().await;
+    put_template(&node, json!({ "description": null, "allowedGroups": ["staff"] })).await;
+    let spec = json!({ "command": ["true"], "allowedGroups": null });
+    let manifest = json!({ "metadata": { "name": "t" }, "spec": spec });
+    let refused = node.put("/api/v1/templates/t", manifest).await.is(400);
+    assert_eq!(refused.fields(), ["spec.allowedGroups"]);
+}
