@@ -301,7 +301,7 @@ fn users_tokens_and_logins(dev: &Dev) {
             .contains("already_exists")
     );
     dev.assert_table(&["user", "list"], &["NAME", "ROLE"], &["anna", "user"]);
-    dev.cli_output(&["user", "quota", "anna", "--sessions", "1"]);
+    dev.cli_output(&["user", "quota", "anna", "--disk", "5Gi", "--memory", "none"]);
     let users = dev.json(&["user", "list"]);
     let anna = users
         .as_array()
@@ -311,8 +311,8 @@ fn users_tokens_and_logins(dev: &Dev) {
         .unwrap();
     assert_eq!(
         anna["quota"],
-        json!({ "sessions": 1 }),
-        "options that are not set remove the limit"
+        json!({ "sessions": 2, "disk": "5Gi" }),
+        "only the named limits change"
     );
     let line = dev.cli_output(&["login", "anna", "--password-file", &old, "--print"]);
     let token = line

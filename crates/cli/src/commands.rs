@@ -13,6 +13,7 @@ pub(crate) mod login;
 mod logs;
 mod port_forward;
 pub(crate) mod provider;
+mod quota;
 pub(crate) mod secret;
 pub(crate) mod session;
 mod session_actions;

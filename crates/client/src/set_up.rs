@@ -1,10 +1,11 @@
 //! Calls that set a cluster up: its machines, its keys and its settings.
 
 use regent_types::Code;
-use regent_types::auth::Quota;
+use regent_types::auth::{PatchQuota, Quota};
 use regent_types::browser_access::{BrowserAccess, SetBrowserAccess};
 use regent_types::keys::ClusterCa;
 use regent_types::machine::{JoinCheck, JoinMachine, JoinedMachine};
+use reqwest::Method;
 
 use crate::request::{ApiRequest, RetryPolicy};
 use crate::{Client, Error};
@@ -101,7 +102,17 @@ impl Client {
         self.fetch(ApiRequest::get(["cluster", "default-quota"])).await
     }
 
-    /// Replaces those limits.
+    /// Changes some of those limits, and keeps the others.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins.
+    pub async fn patch_default_quota(&self, patch: &PatchQuota) -> Result<(), Error> {
+        self.send(ApiRequest::new(Method::PATCH, ["cluster", "default-quota"]).body(patch))
+            .await
+            .map(drop)
+    }
+
+    /// Replaces all of those limits.
     ///
     /// # Errors
     /// [`Code::Forbidden`] for callers other than admins.

@@ -3,7 +3,10 @@
 #[cfg(doc)]
 use regent_types::Code;
 use regent_types::UserName;
-use regent_types::auth::{CreateUser, Quota, Role, SetGroups, SetPassword, SetRole, User, UserList};
+use regent_types::auth::{
+    CreateUser, PatchQuota, Quota, Role, SetGroups, SetPassword, SetRole, User, UserList,
+};
+use reqwest::Method;
 
 use crate::page::{Page, fetch_all};
 use crate::request::ApiRequest;
@@ -78,7 +81,16 @@ impl Client {
             .await
     }
 
-    /// Changes the limits for the sum over all sessions of a user.
+    /// Changes some limits of a user, and keeps the others.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins; [`Code::UserNotFound`].
+    pub async fn patch_quota(&self, name: &UserName, patch: &PatchQuota) -> Result<User, Error> {
+        self.fetch(ApiRequest::new(Method::PATCH, ["users", name.as_str(), "quota"]).body(patch))
+            .await
+    }
+
+    /// Replaces all limits for the sum over all sessions of a user.
     ///
     /// ```no_run
     /// # async fn example(client: regent_client::Client) -> Result<(), Box<dyn std::error::Error>> {

@@ -146,7 +146,7 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(users::list, users::create))
         .routes(routes!(users::delete))
         .routes(routes!(users::set_password))
-        .routes(routes!(users::set_quota))
+        .routes(routes!(users::set_quota, users::patch_quota))
         .routes(routes!(users::set_role))
         .routes(routes!(users::set_groups))
         .routes(routes!(tokens::list, tokens::create))
@@ -166,7 +166,11 @@ fn routes() -> OpenApiRouter<AppState> {
             browser_access::put,
             browser_access::delete
         ))
-        .routes(routes!(users::get_default_quota, users::set_default_quota))
+        .routes(routes!(
+            users::get_default_quota,
+            users::set_default_quota,
+            users::patch_default_quota
+        ))
         .routes(routes!(machines::check))
         .routes(routes!(machines::join))
         .routes(routes!(members::remove))

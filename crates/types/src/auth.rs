@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::lenient::{self, Fallback};
+use crate::session::present;
 use crate::{AgentId, Cpu, Memory, ProviderName, Time, TokenId, UserId, UserName};
 
 /// Role of a caller. `operator` includes the permissions of `user`; `admin` includes all permissions. `agent` is the
@@ -64,6 +65,66 @@ pub struct Quota {
     /// Maximum number of GPUs [default: no limit].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpu: Option<u32>,
+}
+
+/// Change of a quota. A missing field keeps its limit, and `null` removes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PatchQuota {
+    /// Number of sessions.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "present"
+    )]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>))]
+    pub sessions: Option<Option<u32>>,
+    /// Reserved CPU.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "present"
+    )]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Cpu>))]
+    pub cpu: Option<Option<Cpu>>,
+    /// Memory.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "present"
+    )]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Memory>))]
+    pub memory: Option<Option<Memory>>,
+    /// Disk space.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "present"
+    )]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Memory>))]
+    pub disk: Option<Option<Memory>>,
+    /// Number of GPUs.
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "present"
+    )]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<u32>))]
+    pub gpu: Option<Option<u32>>,
+}
+
+impl PatchQuota {
+    /// Returns a quota with this change.
+    pub fn applied_to(self, quota: Quota) -> Quota {
+        Quota {
+            sessions: self.sessions.unwrap_or(quota.sessions),
+            cpu: self.cpu.unwrap_or(quota.cpu),
+            memory: self.memory.unwrap_or(quota.memory),
+            disk: self.disk.unwrap_or(quota.disk),
+            gpu: self.gpu.unwrap_or(quota.gpu),
+        }
+    }
 }
 
 /// A user account.

@@ -409,7 +409,7 @@ pub struct PatchSession {
 }
 
 /// Deserializes a present field to `Some`, so that `null` (remove) differs from an absent field (do not change).
-fn present<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
+pub(crate) fn present<'de, D, T>(deserializer: D) -> Result<Option<T>, D::Error>
 where
     D: serde::Deserializer<'de>,
     T: Deserialize<'de>,

@@ -7,11 +7,11 @@ pub mod keys;
 use anyhow::Context as _;
 use clap::Subcommand;
 use regent_client::Client;
-use regent_types::auth::Quota;
+use regent_types::auth::{PatchQuota, Quota};
 use regent_types::cluster::{Cluster, ClusterProblem, Member, Severity};
 use regent_types::{NodeId, StoreId};
 
-use super::user::QuotaArgs;
+use super::quota::QuotaArgs;
 use crate::linux_only::LinuxOnly;
 use crate::output::{self, Format, or_dash};
 
@@ -45,7 +45,7 @@ pub(crate) enum Command {
     BrowserAccess(browser_access::Command),
     /// Print a link that opens the web console as an admin, once and within an hour.
     ConsoleLink,
-    /// Show or replace the limits of users who have the role `user` and none of their own.
+    /// Show or change the limits of users who have the role `user` and none of their own. Limits that you do not name stay.
     DefaultQuota {
         #[command(flatten)]
         quota: QuotaArgs,
@@ -163,9 +163,11 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         }
         Command::RotateKeys => keys::rotate(client, format).await,
         Command::DefaultQuota { quota, none } => {
-            let quota = Quota::from(quota);
-            if none || quota != Quota::default() {
-                client.set_default_quota(&quota).await?;
+            let patch = PatchQuota::from(quota);
+            if none {
+                client.set_default_quota(&Quota::default()).await?;
+            } else if patch != PatchQuota::default() {
+                client.patch_default_quota(&patch).await?;
             }
             show_quota(&client.default_quota().await?, format)
         }

@@ -4,12 +4,14 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use regent_client::Client;
-use regent_types::auth::{CreateUser, Quota, Role, SetPassword, User};
-use regent_types::{Cpu, Memory, UserName};
+use regent_types::UserName;
+use regent_types::auth::{CreateUser, PatchQuota, Quota, Role, SetPassword, User};
 
+use super::quota::QuotaArgs;
 use crate::cluster_client::read_password;
 use crate::output::{self, Format};
-use crate::{memory_size, secrets};
+use crate::secrets;
+use crate::usage_error::UsageError;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -68,45 +70,16 @@ pub(crate) enum Command {
         #[arg(long, conflicts_with = "groups")]
         none: bool,
     },
-    /// Replace the quota of a user. Options that are not set return to their defaults.
+    /// Change limits of a user. The others stay, and `none` returns one to the default quota.
     Quota {
         /// User name.
         name: UserName,
         #[command(flatten)]
         quota: QuotaArgs,
+        /// Return all limits to the default quota.
+        #[arg(long, conflicts_with = "QuotaArgs")]
+        none: bool,
     },
-}
-
-/// Limits on all sessions of a user together.
-#[derive(Debug, Clone, Copy, clap::Args)]
-pub(crate) struct QuotaArgs {
-    /// Maximum number of sessions that are not stopped [default: the default quota, or 1000; operators have no limit].
-    #[arg(long, value_name = "N")]
-    sessions: Option<u32>,
-    /// Maximum CPU that all sessions reserve, such as 4 or 500m [default: the default quota, or unlimited].
-    #[arg(long)]
-    cpu: Option<Cpu>,
-    /// Maximum memory of all sessions, such as 8Gi [default: the default quota, or unlimited].
-    #[arg(long, value_name = "SIZE", value_parser = memory_size::parse)]
-    memory: Option<Memory>,
-    /// Maximum disk space of all sessions and homes, such as 50Gi [default: the default quota, or unlimited].
-    #[arg(long, value_name = "SIZE", value_parser = memory_size::parse)]
-    disk: Option<Memory>,
-    /// Maximum number of GPUs of all sessions [default: the default quota, or unlimited].
-    #[arg(long, value_name = "N")]
-    gpu: Option<u32>,
-}
-
-impl From<QuotaArgs> for Quota {
-    fn from(args: QuotaArgs) -> Self {
-        Self {
-            sessions: args.sessions,
-            cpu: args.cpu,
-            memory: args.memory,
-            disk: args.disk,
-            gpu: args.gpu,
-        }
-    }
 }
 
 fn role(text: &str) -> Result<Role, String> {
@@ -153,7 +126,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                     username: name,
                     password,
                     role,
-                    quota: quota.into(),
+                    quota: PatchQuota::from(quota).applied_to(Quota::default()),
                 })
                 .await?;
             output::record(format, &user, &COLUMNS, row)
@@ -196,6 +169,16 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         Command::Groups { name, groups, .. } => {
             output::record(format, &client.set_groups(&name, groups).await?, &COLUMNS, row)
         }
-        Command::Quota { name, quota } => Ok(client.set_quota(&name, &quota.into()).await?),
+        Command::Quota { name, none: true, .. } => Ok(client.set_quota(&name, &Quota::default()).await?),
+        Command::Quota { name, quota, .. } => {
+            let patch = PatchQuota::from(quota);
+            if patch == PatchQuota::default() {
+                let message =
+                    "name a limit, as in --memory 8Gi, or use --none; `regent user list` shows the limits";
+                return Err(UsageError(message.to_owned()).into());
+            }
+            client.patch_quota(&name, &patch).await?;
+            Ok(())
+        }
     }
 }

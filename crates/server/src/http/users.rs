@@ -176,6 +176,45 @@ pub(super) async fn set_default_quota(
     Ok(response::no_content(done.revision))
 }
 
+/// Change limits of the default quota
+///
+/// Missing fields keep their limits; `null` removes one. Requires the role admin.
+#[utoipa::path(patch, path = "/api/v1/cluster/default-quota", tag = "users", operation_id = "updateDefaultQuota",
+    request_body = api::PatchQuota,
+    responses((status = 204, description = "The quota was changed"), WriteProblems))]
+pub(super) async fn patch_default_quota(
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    request.authorize(Permission::ManageCluster)?;
+    let patch: api::PatchQuota = request.json()?;
+    let current = request.app.read().await?.state.default_quota();
+    let quota = validate::quota("", &patch.applied_to(view_quota(current)))?;
+    let done = request.propose(Operation::SetDefaultQuota(quota)).await?;
+    Ok(response::no_content(done.revision))
+}
+
+/// Change limits of a user's quota
+///
+/// Missing fields keep their limits. `null` removes the user's own limit, so that the default applies. Requires the role admin.
+#[utoipa::path(patch, path = "/api/v1/users/{name}/quota", tag = "users", operation_id = "updateUserQuota",
+    request_body = api::PatchQuota,
+    params(("name" = UserName, Path, description = "User name")),
+    responses((status = 200, description = "The user", body = api::User), WriteProblems))]
+pub(super) async fn patch_quota(
+    Name(name): Name<UserName>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    request.authorize(Permission::SetQuota)?;
+    let patch: api::PatchQuota = request.json()?;
+    let latest = request.app.read().await?;
+    let current = find::<record::User>(&latest.state, &name)?.quota;
+    drop(latest);
+    let quota = validate::quota("", &patch.applied_to(view_quota(current)))?;
+    user_reply(&request.propose(Operation::SetQuota { name, quota }).await?)
+}
+
 /// Set a user's quota
 ///
 /// Limits the resources of all the user's sessions together. A missing field means no limit. Requires the role

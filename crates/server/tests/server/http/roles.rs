@@ -157,6 +157,7 @@ DELETE /secrets/any?scope=templates | `?scope=templates` | | 404
 GET /users | | | shows $user
 POST /users | | {"username":"$user","password":"$password"}
 PUT /users/$user/quota | | {}
+PATCH /users/$user/quota | | {}
 PUT /users/$user/role | | {"role":"user"}
 PUT /users/$user/groups | | {"groups":["$reserved"]}
 PUT /users/$user/password | | {"password":"$password","currentPassword":"$password"}
@@ -195,6 +196,7 @@ GET /cluster/ca
 POST /cluster/rotate-keys
 GET /cluster/default-quota
 PUT /cluster/default-quota | | {}
+PATCH /cluster/default-quota | | {}
 GET /cluster/browser-access
 PUT /cluster/browser-access | | {"consoleUrl":"https://console.test","sessionDomain":"apps.test","source":"external"}
 DELETE /cluster/browser-access

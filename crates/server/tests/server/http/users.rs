@@ -246,3 +246,27 @@ async fn token_secret_is_returned_once() {
         .await
         .problem(401, "unauthenticated");
 }
+
+/// Regression: setting one limit lifted all others.
+#[tokio::test]
+async fn patch_of_a_quota_changes_only_the_named_limits() {
+    const DEFAULT: &str = "/api/v1/cluster/default-quota";
+    const OWN: &str = "/api/v1/users/ada/quota";
+    let node = Node::start().await;
+    node.put(DEFAULT, json!({ "sessions": 3, "cpu": "4" }))
+        .await
+        .is(204);
+    node.patch(DEFAULT, json!({ "disk": "20Gi", "cpu": null }))
+        .await
+        .is(204);
+    assert_eq!(
+        node.get(DEFAULT).await.ok(200),
+        json!({ "sessions": 3, "disk": "20Gi" })
+    );
+
+    // The default limits do not become the user's own.
+    node.user("ada", "user").await;
+    node.put(OWN, json!({ "gpu": 1 })).await.is(200);
+    let user = node.patch(OWN, json!({ "memory": "1Gi" })).await.ok(200);
+    assert_eq!(user["quota"], json!({ "memory": "1Gi", "gpu": 1 }));
+}
