@@ -7,7 +7,6 @@ mod gpus;
 mod join;
 pub(crate) mod runtimes;
 
-use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -103,7 +102,7 @@ async fn options(config: &AgentConfig) -> anyhow::Result<Options> {
             .into());
         }
     };
-    let labels: BTreeMap<String, String> = config
+    let labels: Vec<(String, String)> = config
         .labels
         .iter()
         .map(|label| match label.split_once('=') {
@@ -111,6 +110,7 @@ async fn options(config: &AgentConfig) -> anyhow::Result<Options> {
             _ => Err(UsageError(format!("the label {label:?} is not KEY=VALUE"))),
         })
         .collect::<Result<_, _>>()?;
+    let labels = regent_cli::pairs::unique("--label", labels)?;
     let (lease_ttl, release_on_disconnect) = lease_settings(config)?;
     let machine = machine_capacity(config.runtime.unwrap_or_default().into());
     Ok(Options {

@@ -22,6 +22,7 @@ pub mod memory_size;
 #[cfg_attr(windows, path = "os/windows.rs")]
 mod os;
 pub mod output;
+pub mod pairs;
 mod renewal;
 pub mod secrets;
 pub mod settings;

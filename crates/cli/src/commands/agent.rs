@@ -14,6 +14,7 @@ use regent_types::{AgentId, Cpu, Memory, ReplicaName, UserName};
 
 use crate::linux_only::LinuxOnly;
 use crate::output::{self, Format, or_dash};
+use crate::pairs;
 
 /// Interval at which a drain is checked.
 const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(250);
@@ -234,7 +235,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                     memory,
                     gpu: None,
                 },
-                labels: labels.into_iter().collect(),
+                labels: pairs::unique("--label", labels)?,
                 allowed_users: sets_access.then_some(users),
                 allowed_groups: sets_access.then_some(groups),
                 senders,

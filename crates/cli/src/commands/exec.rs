@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use crate::global_options::GlobalOptions;
 use crate::os::{self, RawTerminal, terminal_size};
 use crate::terminal_filter::{Permit, TerminalFilter};
-use crate::{cluster_client, output, tokio_runtime};
+use crate::{cluster_client, output, pairs, tokio_runtime};
 
 pub(super) const EXEC_HELP: &str = "\
 Examples:
@@ -128,7 +128,7 @@ async fn execute(args: ExecArgs, global: &GlobalOptions) -> anyhow::Result<u8> {
         stream::empty().boxed()
     };
     let program = ExecRequest {
-        env: variables.collect(),
+        env: pairs::unique("--env", variables)?,
         command: args.command,
         tty: args.tty,
         stdin: args.interactive,

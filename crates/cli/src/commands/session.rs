@@ -19,9 +19,9 @@ use super::logs::{self, LOGS_HELP, LogsArgs};
 use super::port_forward::{self, PORT_FORWARD_HELP, PortForwardArgs};
 use super::session_actions::{self, Action, ActionArgs};
 use super::session_status::{self, COLUMNS, TopArgs, guests, row};
-use crate::memory_size;
 use crate::output::{self, Format, or_dash};
 use crate::usage_error::UsageError;
+use crate::{memory_size, pairs};
 
 const CREATE_HELP: &str = "\
 Examples:
@@ -294,7 +294,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
     match command {
         Command::Create(create) => {
             let wait = create.wait;
-            let session = create_or_find(client, &body(*create)).await?;
+            let session = create_or_find(client, &body(*create)?).await?;
             if wait {
                 return session_actions::await_start(client, session, format).await;
             }
@@ -382,7 +382,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 update: args.update,
                 resources: args.amounts.resources(),
                 size: args.amounts.size,
-                parameters: args.parameters.into_iter().collect(),
+                parameters: pairs::unique("--param", args.parameters)?,
             };
             session_actions::run(client, Action::Restart(&how), args.action, format).await
         }
@@ -551,14 +551,14 @@ fn secret_reference(text: &str) -> Result<(String, SecretName), String> {
     Ok((variable.to_owned(), name))
 }
 
-fn body(create: CreateArgs) -> CreateSession {
+fn body(create: CreateArgs) -> Result<CreateSession, UsageError> {
     let mut body = CreateSession::new(create.template);
     body.name = create.name;
     body.image = create.image;
     body.args = (!create.args.is_empty()).then_some(create.args);
-    body.env = create.env.into_iter().collect();
-    body.secrets = create.secrets.into_iter().collect();
-    body.parameters = create.parameters.into_iter().collect();
+    body.env = pairs::unique("--env", create.env)?;
+    body.secrets = pairs::unique("--secret", create.secrets)?;
+    body.parameters = pairs::unique("--param", create.parameters)?;
     body.user = create.user;
     body.resources = create.amounts.resources();
     body.size = create.amounts.size;
@@ -573,9 +573,9 @@ fn body(create: CreateArgs) -> CreateSession {
     body.placement = Placement {
         platform: create.platform,
         region: create.region,
-        labels: create.labels.into_iter().collect(),
+        labels: pairs::unique("--label", create.labels)?,
     };
-    if create.queue { body.queue() } else { body }
+    Ok(if create.queue { body.queue() } else { body })
 }
 
 async fn watch(client: &Client, name: Option<SessionName>, format: Format) -> anyhow::Result<()> {
@@ -609,4 +609,29 @@ async fn port_number(client: &Client, session: &SessionName, port: &str) -> anyh
     Ok(found
         .and_then(|listed| NonZeroU16::new(listed.container_port))
         .ok_or_else(unknown)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::{Args as _, FromArgMatches as _};
+
+    use super::*;
+
+    /// Regression: the last value won.
+    #[test]
+    fn key_with_two_values_is_refused() {
+        for flag in ["--env", "--secret", "--param", "--label"] {
+            let request = |second: &str| {
+                let command = CreateArgs::augment_args(clap::Command::new("create"));
+                let matches = command.try_get_matches_from(["create", "demo", flag, "A=one", flag, second]);
+                body(CreateArgs::from_arg_matches(&matches.unwrap()).unwrap())
+            };
+            assert!(request("A=one").is_ok() && request("B=two").is_ok(), "{flag}");
+            let error = request("A=two").map(drop).unwrap_err().to_string();
+            assert!(
+                error.starts_with(&format!("{flag} gives A two values")),
+                "{error}"
+            );
+        }
+    }
 }

@@ -60,6 +60,13 @@ impl Customization {
             if customization.secrets.contains_key(&variable.name) {
                 return Err(ApiError::field(field, "is also in `secrets`; remove one of them"));
             }
+            let parameter = customization.parameters.get(&variable.name);
+            if parameter.is_some_and(|value| *value != variable.value) {
+                return Err(ApiError::field(
+                    field,
+                    "has another value in `parameters`; remove one of them",
+                ));
+            }
         }
         variables::check_references("secrets", &customization.secrets)?;
         Ok(customization)

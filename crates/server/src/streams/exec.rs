@@ -130,7 +130,10 @@ fn parse_query(query: &str) -> Result<ExecRequest> {
                 let rule =
                     "must be NAME=VALUE, where NAME has only letters, digits and `_`, and no digit first";
                 let (name, value) = variable.ok_or_else(|| invalid(rule))?;
-                request.env.insert(name.to_owned(), value.to_owned());
+                let earlier = request.env.insert(name.to_owned(), value.to_owned());
+                if earlier.is_some_and(|earlier| earlier != value) {
+                    return Err(invalid("gives a variable two values; remove one of them"));
+                }
             }
             "timeout" => match value.parse() {
                 Ok(HumanDuration(ms @ 1..)) => request.timeout = Some(HumanDuration(ms)),

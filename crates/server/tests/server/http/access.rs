@@ -98,6 +98,10 @@ async fn parameters_become_variables_also_if_locked() {
         create(json!({}), json!({ "SIZE": "xl" })).await,
         "parameters.SIZE"
     );
+    assert_eq!(
+        create(json!({ "SIZE": "s" }), json!({ "SIZE": "l" })).await,
+        "env.SIZE"
+    );
 
     for (parameter, key) in [
         (json!({ "name": "PW" }), "name"),
