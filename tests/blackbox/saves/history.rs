@@ -96,6 +96,21 @@ async fn owner_fetches_a_deleted_file_without_a_session() {
     assert_eq!(exported(&dev, "work", "cat a/z"), "draft\n");
 }
 
+/// Regression: the destination `s:` became a local file of that name.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
+async fn saved_files_are_copied_into_a_session() {
+    let dev = start(json!({})).await;
+    create(&dev);
+    shell(&dev, "s", "mkdir a; echo one > a/b");
+    run(&dev, "home snapshot work first");
+    shell(&dev, "s", "rm -r a file");
+    for (path, to) in [(":file", "s:"), (":file", "s:other"), (":a", "s:"), ("", "s:all")] {
+        run(&dev, &format!("home cp work@first{path} {to}"));
+    }
+    assert_eq!(shell(&dev, "s", "cat file other a/b all/a/b"), "one\n".repeat(4));
+}
+
 /// Regression: one damaged pack cost all files.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "variation"]

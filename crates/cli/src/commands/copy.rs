@@ -32,7 +32,7 @@ Examples:
 /// Interval at which the progress is printed.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Local path that means a tar archive on standard input or output.
-const STDIO: &str = "-";
+pub(super) const STDIO: &str = "-";
 
 /// Flags of `regent session cp`.
 #[derive(Debug, clap::Args)]
@@ -46,8 +46,9 @@ pub(crate) struct CopyArgs {
     destination: Location,
 }
 
+/// A path on this machine, or `NAME:PATH` in a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Location {
+pub(crate) enum Location {
     Local(String),
     Session(SessionName, String),
 }

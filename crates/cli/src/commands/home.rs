@@ -10,6 +10,7 @@ use regent_client::{Client, SavePart};
 use regent_types::home::{AssignHome, CloneHome, Home, HomeState};
 use regent_types::{AgentId, Code, HomeName, IdError, Memory, SnapshotName, UserName};
 
+use super::copy::Location;
 use crate::output::{self, Format, or_dash};
 use crate::usage_error::UsageError;
 
@@ -58,12 +59,12 @@ pub(crate) enum Command {
     History(HomeArgs),
     /// List a folder in a save. Needs no session.
     Ls(history::PathArgs),
-    /// Copy a file or folder from a save to this machine.
+    /// Copy a file or folder from a save to this machine, or into a session.
     Cp {
         #[command(flatten)]
         source: history::PathArgs,
-        /// Local destination, as for `cp -a`.
-        local: String,
+        /// A local path, or NAME:PATH in a session; as for `cp -a`.
+        destination: Location,
     },
     /// Save a home now, and keep that state under a name.
     Snapshot {
@@ -216,7 +217,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         }
         Command::History(home) => return history::list_saves(client, &home, format).await,
         Command::Ls(source) => return history::list_files(client, &source, format).await,
-        Command::Cp { source, local } => return history::copy(client, &source, &local).await,
+        Command::Cp { source, destination } => return history::copy(client, &source, &destination).await,
         Command::Export { source, skip_damaged } => {
             let part = SavePart {
                 home: &source.save.0,

@@ -8,8 +8,10 @@ use regent_types::home::{SavedFile, Snapshot};
 use regent_types::{HomeName, IdError, Memory, SnapshotName, UserName};
 
 use super::{HomeArgs, parse_save};
+use crate::commands::copy::{Location, STDIO};
 use crate::files::unpack::{Destination, refuse_received_links};
 use crate::output::{self, Format};
+use crate::usage_error::UsageError;
 use crate::{files, os};
 
 #[derive(Debug, clap::Args)]
@@ -105,18 +107,30 @@ pub(super) async fn list_files(client: &Client, source: &PathArgs, format: Forma
     )
 }
 
-pub(super) async fn copy(client: &Client, source: &PathArgs, local: &str) -> anyhow::Result<()> {
+pub(super) async fn copy(client: &Client, source: &PathArgs, to: &Location) -> anyhow::Result<()> {
     let part = source.part();
-    let local = &files::local_path(local);
-    refuse_received_links(local)?;
-    let destination = Destination::new(local, part.path, false)?.with_umask();
-    let archive = client.export_home(part).await?;
-    let signals = os::ending_signals();
-    // A node can report a failure only by breaking the connection, so the error would blame the network.
-    let broken = |_| {
-        io::Error::other(
-            "the connection broke, or the save is damaged; see `regent home export --skip-damaged`",
-        )
-    };
-    files::receive(archive.map_err(broken), destination, signals).await
+    match to {
+        Location::Local(path) if path == STDIO => {
+            let message = "`regent home export` writes a tar archive; write ./- for a file of this name";
+            Err(UsageError(message.to_owned()).into())
+        }
+        Location::Local(path) => {
+            refuse_received_links(path)?;
+            let destination = Destination::new(path, part.path, false)?.with_umask();
+            let archive = client.export_home(part).await?;
+            files::receive(archive.map_err(|_| broken()), destination, os::ending_signals()).await
+        }
+        Location::Session(session, path) => {
+            let name = files::split(part.path).1.unwrap_or(".");
+            let archive = client.export_home(part).await?;
+            let archive = archive.map_err(|_| broken());
+            Ok(client.upload_files(session, path, Some(name), archive).await?)
+        }
+    }
+}
+
+/// Returns the error for an archive that ends early. A node can report a failure only by breaking the connection, so the error of
+/// the client would blame the network.
+fn broken() -> io::Error {
+    io::Error::other("the connection broke, or the save is damaged; see `regent home export --skip-damaged`")
 }
