@@ -84,8 +84,8 @@ function SetSecret(props: { scope: Scope; name: string; others: Secret[]; onClos
     if (!props.name && props.others.some((other) => other.name === name)) {
       throw new Error(`Secret ${name} exists already. Choose another name, or change that secret.`);
     }
-    // As in `regent secret set`, only a single line loses its line break.
-    const value = text.replace(/^([^\n]*)\n$/, '$1');
+    // As in `regent secret set`, only a single line loses the line breaks after it.
+    const value = text.replace(/^([^\n]*)\n+$/, '$1');
     await send('PUT', pathOf(props.scope, name), { value });
   };
   const title = props.name ? `Change ${props.name}` : 'Add a secret';

@@ -20,7 +20,7 @@ const MAX_INPUT_BYTES: u64 = 64 << 10;
 const PASTE_PAUSE: Duration = Duration::from_millis(300);
 
 const SET_HELP: &str = "\
-A value of one line loses its final line break. No command shows a value again.
+A value of one line loses the line breaks after it. No command shows a value again.
 
 Examples:
   regent secret set openai                                     Type or paste one line
@@ -107,7 +107,7 @@ fn read_value(name: &SecretName) -> anyhow::Result<String> {
     let text = String::from_utf8(bytes).context("the value is not text; encode binary data with base64")?;
     // Editors on Windows put a byte order mark before the text.
     let text = text.strip_prefix('\u{feff}').unwrap_or(&text);
-    Ok(without_final_break(text).to_owned())
+    Ok(without_final_breaks(text).to_owned())
 }
 
 fn ask_for_value(name: &SecretName) -> anyhow::Result<String> {
@@ -143,12 +143,10 @@ fn discard_rest_of_paste() -> io::Result<bool> {
     Ok(has_text)
 }
 
-/// Removes the line break that `echo` adds. A longer text keeps it, because programs reject a private key without it.
-fn without_final_break(text: &str) -> &str {
-    match text.strip_suffix('\n') {
-        Some(line) if !line.contains('\n') => line.strip_suffix('\r').unwrap_or(line),
-        Some(_) | None => text,
-    }
+/// Removes the line breaks after a single line. A longer text keeps them, because programs reject a private key without one.
+fn without_final_breaks(text: &str) -> &str {
+    let line = text.trim_end_matches(['\r', '\n']);
+    if line.contains('\n') { text } else { line }
 }
 
 #[cfg(test)]
@@ -156,9 +154,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_single_line_loses_its_line_break() {
-        for (input, value) in [("a\n", "a"), ("a\r\n", "a"), (" a ", " a "), ("a\nb\n", "a\nb\n")] {
-            assert_eq!(without_final_break(input), value);
+    fn only_a_single_line_loses_its_line_breaks() {
+        for (input, value) in [
+            ("a\n", "a"),
+            ("a\n\n", "a"),
+            ("a\r\n\r\n", "a"),
+            (" a ", " a "),
+            ("a\nb\n\n", "a\nb\n\n"),
+        ] {
+            assert_eq!(without_final_breaks(input), value);
         }
     }
 }
