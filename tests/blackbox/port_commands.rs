@@ -42,10 +42,18 @@ pub(crate) async fn start_on_demand(dev: &mut Dev, agent: usize, mut spec: Value
         { "containerPort": 7003, "command": ["sh", "-c", "echo broken; exit 3"] },
     ]);
     spec["env"] = json!([{ "name": "PREFIX", "value": "$(HOME)/prefix" }]);
+    spec["parameters"] = json!([{ "name": "GIVEN" }, { "name": "OFFERED", "default": "$(HOME)" }]);
     spec["defaultResources"] = json!({ "cpu": "500m", "memory": "256Mi" });
     let template = json!({ "metadata": { "name": "tools" }, "spec": spec });
     dev.api(0).post("templates", template).await.ok(201);
-    run(dev, "session create tools --name s --queue --wait");
+    run(
+        dev,
+        "session create tools --name s --env OWN=x$(HOME)$$ --param GIVEN=$(HOME) --queue --wait",
+    );
+    assert_eq!(
+        shell(dev, "s", r#"[ "$OFFERED" = "$HOME" ] && echo "$OWN $GIVEN""#),
+        "x$(HOME)$$ $(HOME)\n"
+    );
     shell(
         dev,
         "s",

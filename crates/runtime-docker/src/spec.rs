@@ -338,7 +338,7 @@ mod tests {
                 ..ContainerSpec::default()
             },
             is_locked: false,
-            secret_variables: [].into(),
+            literal_variables: [].into(),
             stop_timeout: None,
             health_check: None,
         }

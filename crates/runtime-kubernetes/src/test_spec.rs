@@ -67,7 +67,7 @@ pub(crate) fn spec() -> StartSpec {
         hibernate: None,
         container: ContainerSpec::default(),
         is_locked: false,
-        secret_variables: [].into(),
+        literal_variables: [].into(),
         stop_timeout: None,
         health_check: None,
     }

@@ -91,7 +91,7 @@ async fn lifeline(data: &str, session: &str, script: &str) -> anyhow::Result<Exi
         hibernate: None,
         container: ContainerSpec::default(),
         is_locked: false,
-        secret_variables: [].into(),
+        literal_variables: [].into(),
         stop_timeout: None,
         health_check: None,
     };

@@ -245,9 +245,9 @@ pub struct StartSpec {
     pub args: Vec<String>,
     /// Environment variables of the template. They cannot override variables that Regent sets.
     pub env: BTreeMap<String, String>,
-    /// Names of the variables in `env` that come from secrets.
-    #[serde(default)]
-    pub secret_variables: BTreeSet<String>,
+    /// Names of the variables in `env` whose values are only text: those from secrets and from users.
+    #[serde(default, rename = "secret_variables")]
+    pub literal_variables: BTreeSet<String>,
     /// CPU limit in thousandths of a core. `None` is unlimited.
     pub cpu_milli: Option<u64>,
     /// Reserved CPU in thousandths of a core, at most the limit. Sessions that compete for CPU share it in this proportion.
@@ -310,8 +310,11 @@ impl StartSpec {
                 payload.template
             ));
         }
-        let from_secrets = spec.env.iter().filter(|variable| variable.secret.is_some());
-        let secret_variables = from_secrets.map(|variable| variable.name.clone()).collect();
+        let literal = spec
+            .env
+            .iter()
+            .filter(|variable| variable.literal || variable.secret.is_some());
+        let literal_variables = literal.map(|variable| variable.name.clone()).collect();
         let health_check = spec.health_check.map(|settings| {
             let port = settings
                 .http
@@ -345,7 +348,7 @@ impl StartSpec {
                 .into_iter()
                 .map(|variable| (variable.name, variable.value))
                 .collect(),
-            secret_variables,
+            literal_variables,
             cpu_milli: payload.cpu.map(|cpu| cpu.0).filter(|&milli| milli > 0),
             cpu_request_milli: payload
                 .cpu_request
@@ -473,11 +476,11 @@ impl StartSpec {
             .is_some_and(ManifestPort::starts_on_demand)
     }
 
-    /// Returns the variables of the template, with this path of the home in place of `$(HOME)`. Secrets stay as they are.
+    /// Returns the variables of the template, with this path of the home in place of `$(HOME)`. Literal values stay as they are.
     pub fn env_in(&self, home: &str) -> BTreeMap<String, String> {
         let mut env = self.env.clone();
         for (name, value) in &mut env {
-            if !self.secret_variables.contains(name) {
+            if !self.literal_variables.contains(name) {
                 *value = value.replace("$(HOME)", home);
             }
         }

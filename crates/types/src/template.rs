@@ -179,7 +179,8 @@ pub struct ManifestSpec {
     /// Ports on which the program listens. The URL of a session refers to the first one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<ManifestPort>,
-    /// Environment variables. In a value, `$(HOME)` stands for the home of the session.
+    /// Environment variables. In a value, `$(HOME)` stands for the home of the session. A reference to another variable is an
+    /// error.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub env: Vec<ManifestEnv>,
     /// Variables whose values users choose for each session, also if `allowEnv` is false.
@@ -392,12 +393,16 @@ pub struct ManifestEnv {
     /// Secret of templates whose value the variable gets at each start, in place of `value`. A template can refer to 16.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<SecretName>,
+    /// `true` if `value` is only text, also where it has `$(NAME)`. Nodes set this for the values of users.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub literal: bool,
 }
 
 impl ManifestEnv {
-    /// Returns a variable with a value of its own.
-    pub fn plain(name: String, value: String) -> Self {
+    /// Returns a variable whose value no runtime expands.
+    pub fn text(name: String, value: String) -> Self {
         Self {
+            literal: value.contains('$'),
             name,
             value,
             secret: None,

@@ -237,6 +237,19 @@ mod tests {
     }
 
     #[test]
+    fn home_is_not_expanded_in_a_literal_value() {
+        let env = json!([{ "name": "A", "value": "$(HOME)" }, { "name": "B", "value": "$(HOME)", "literal": true }]);
+        let payload = json!({
+            "sessionId": "s", "startId": "2-3", "homeId": 2, "user": "alice", "template": "demo",
+            "templateManifest": { "metadata": { "name": "demo" }, "spec": { "command": ["true"], "env": env } },
+        });
+        let Ok(Action::Start(spec)) = Action::parse(&agent(), &command("start_session", &payload)) else {
+            panic!("not parsed as a start");
+        };
+        assert_eq!(json!(spec.env_in("/h")), json!({ "A": "/h", "B": "$(HOME)" }));
+    }
+
+    #[test]
     fn start_without_the_value_of_a_secret_is_rejected() {
         let spec = json!({ "command": ["true"], "env": [{ "name": "A", "secret": "key", "value": null }] });
         let payload = json!({

@@ -326,7 +326,7 @@ pub(crate) fn shell(name: SessionName, line: &str) -> StartSpec {
         hibernate: None,
         container: ContainerSpec::default(),
         is_locked: false,
-        secret_variables: [].into(),
+        literal_variables: [].into(),
         stop_timeout: None,
         health_check: None,
     }

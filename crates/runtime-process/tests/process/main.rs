@@ -79,7 +79,7 @@ fn spec(session: &str, script: &str) -> StartSpec {
         hibernate: None,
         container: ContainerSpec::default(),
         is_locked: false,
-        secret_variables: [].into(),
+        literal_variables: [].into(),
         stop_timeout: None,
         health_check: None,
     }

@@ -72,6 +72,10 @@ fn start(
     // `http/templates.rs` has validated the manifest. Agents require an object here.
     let mut manifest = serde_json::from_str::<Map<String, Value>>(&session.manifest.text).unwrap_or_default();
     insert_secrets(state, session, &mut manifest);
+    let agent = state.agent(&command.agent);
+    if agent.is_some_and(|agent| agent.is_streamspace() && agent.platform == "kubernetes") {
+        escape_for_kubernetes(&mut manifest);
+    }
     let create_home = command.payload == Payload::CreateHome(home_id);
     let assignment = state
         .home(&home_id)
@@ -122,6 +126,19 @@ fn insert_secrets(state: &State, session: &Session, manifest: &mut Map<String, V
     }
 }
 
+/// Escapes the values of users and secrets for an agent that puts them into a pod, where Kubernetes expands `$(NAME)` and `$$`.
+fn escape_for_kubernetes(manifest: &mut Map<String, Value>) {
+    let env = manifest
+        .get_mut("spec")
+        .and_then(|spec| spec.get_mut("env")?.as_array_mut());
+    for variable in env.into_iter().flatten() {
+        let is_text = variable["literal"] == true || variable["secret"].is_string();
+        if is_text && let Some(Value::String(value)) = variable.get_mut("value") {
+            *value = value.replace('$', "$$");
+        }
+    }
+}
+
 fn wake(state: &State, target: SessionTarget, session: &Session) -> WakeSession {
     let home_id = session.home.id();
     WakeSession {
@@ -145,4 +162,23 @@ fn custom(payload: &str, target: Option<&SessionTarget>) -> Value {
         fields.extend(target);
     }
     fields.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_values_of_users_and_secrets_are_escaped() {
+        let manifest = |text: &str| {
+            json!({ "spec": { "env": [
+                { "name": "A", "value": "$(B)" },
+                { "name": "B", "value": text, "literal": true },
+                { "name": "C", "value": text, "secret": "key" },
+            ] } })
+        };
+        let mut escaped = manifest("$(A) $$");
+        escape_for_kubernetes(escaped.as_object_mut().unwrap());
+        assert_eq!(escaped, manifest("$$(A) $$$$"));
+    }
 }

@@ -36,7 +36,7 @@ impl Customization {
             image: body.image.take(),
             args: body.args.take(),
             parameters: std::mem::take(&mut body.parameters),
-            env: env.map(|(name, value)| ManifestEnv::plain(name, value)).collect(),
+            env: env.map(|(name, value)| ManifestEnv::text(name, value)).collect(),
             secrets: std::mem::take(&mut body.secrets),
         };
         if let Some(name) = &customization.name {

@@ -6,6 +6,7 @@
 mod catalogues;
 mod keys;
 pub(super) mod parameters;
+mod references;
 mod room;
 pub(super) mod variables;
 
@@ -219,6 +220,7 @@ async fn put_manifest(
     let stored = stored(&manifest)?;
     let spec = &manifest.spec;
     parameters::check(spec)?;
+    references::check(spec)?;
     let stop_timeouts = std::time::Duration::from_secs(1)..=api::MAX_STOP_TIMEOUT;
     if spec
         .stop_timeout

@@ -73,7 +73,11 @@ pub(in crate::http) fn apply(spec: &mut ManifestSpec, values: &BTreeMap<String, 
                 "must not refer to another variable with $(NAME)",
             ));
         }
-        spec.env.push(ManifestEnv::plain(name, value));
+        // The author of the template has written the default and the choices.
+        let is_offered = parameter.default.as_ref() == Some(&value) || parameter.choices.contains(&value);
+        let mut variable = ManifestEnv::text(name, value);
+        variable.literal &= !is_offered;
+        spec.env.push(variable);
     }
     Ok(())
 }
