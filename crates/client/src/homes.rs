@@ -5,8 +5,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use regent_types::home::{
-    AssignHome, CloneHome, Home, HomeHistory, HomeKey, HomeList, RevertHome, SaveHome, SavedFolder, Snapshot,
-    UndeleteHome,
+    AssignHome, CloneHome, Home, HomeHistory, HomeKey, HomeList, RevertHome, SKIPPED_HEADER, SaveHome,
+    SavedFolder, Snapshot, UndeleteHome,
 };
 use regent_types::{AgentId, HomeName, SnapshotName, UserName};
 
@@ -43,6 +43,14 @@ impl SavePart<'_> {
                 ("skip_damaged", self.skip_damaged.to_string()),
             ])
     }
+}
+
+/// A part of a save, as a tar archive.
+pub struct Export {
+    /// The archive. The stream ends with an error if that is incomplete.
+    pub archive: BoxStream<'static, Result<Bytes, Error>>,
+    /// Entries of the home that the save lacks, or has in an earlier version, as a text. `None` if the save is complete.
+    pub skipped: Option<String>,
 }
 
 impl Client {
@@ -230,17 +238,21 @@ impl Client {
         self.fetch(request).await
     }
 
-    /// Returns a part of a save as a tar archive. The stream ends with an error if that is incomplete.
+    /// Returns a part of a save as a tar archive.
     ///
     /// # Errors
     /// `forbidden` if the template has `allowExec: false`; `agent_unreachable` if no suitable agent is online; `wrong_state`
     /// if the save does not have the path.
-    pub async fn export_home(
-        &self,
-        part: SavePart<'_>,
-    ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
-        self.download_within(&part.request("export"), EXPORT_TIMEOUT)
-            .await
+    pub async fn export_home(&self, part: SavePart<'_>) -> Result<Export, Error> {
+        let response = self
+            .begin_download(&part.request("export"), EXPORT_TIMEOUT)
+            .await?;
+        let skipped = response.headers().get(SKIPPED_HEADER);
+        let skipped = skipped.map(|text| String::from_utf8_lossy(text.as_bytes()).into_owned());
+        Ok(Export {
+            archive: self.chunks_of(response),
+            skipped,
+        })
     }
 
     /// Returns what `restic` needs to restore a snapshot or the last save.

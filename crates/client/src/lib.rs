@@ -109,7 +109,7 @@ pub use custom_agent::{CustomAgent, HandlerError, ReceivedCommand};
 pub use elector::{LeaderElector, Leadership, LeadershipStatus, LossReason};
 pub use error::Error;
 pub use events::EventFilter;
-pub use homes::SavePart;
+pub use homes::{Export, SavePart};
 pub use leases::{Leader, LeaseState};
 pub use logs::LogOptions;
 pub use page::Page;

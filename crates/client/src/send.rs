@@ -121,6 +121,16 @@ impl Client {
         request: &ApiRequest,
         timeout: Duration,
     ) -> Result<BoxStream<'static, Result<Bytes, Error>>, Error> {
+        let response = self.begin_download(request, timeout).await?;
+        Ok(self.chunks_of(response))
+    }
+
+    /// Returns the first successful response, before its body.
+    pub(crate) async fn begin_download(
+        &self,
+        request: &ApiRequest,
+        timeout: Duration,
+    ) -> Result<reqwest::Response, Error> {
         let mut retries = Retries::of_stream(self, Effect::None);
         loop {
             let server = retries.server();
@@ -128,16 +138,18 @@ impl Client {
                 .response_head(self.build(request, server, None)?, server, timeout)
                 .await
             {
-                Ok(response) => {
-                    let client = self.clone();
-                    let chunks = response.bytes_stream();
-                    return Ok(chunks
-                        .map_err(move |error| client.transport_error(error).error)
-                        .boxed());
-                }
+                Ok(response) => return Ok(response),
                 Err(failure) => retries.failed(failure, 1).await?,
             }
         }
+    }
+
+    pub(crate) fn chunks_of(&self, response: reqwest::Response) -> BoxStream<'static, Result<Bytes, Error>> {
+        let client = self.clone();
+        let chunks = response.bytes_stream();
+        chunks
+            .map_err(move |error| client.transport_error(error).error)
+            .boxed()
     }
 
     /// Waits for the status and headers of a response whose body can take any time.

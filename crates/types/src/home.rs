@@ -73,6 +73,9 @@ pub struct HomeSaves {
     pub notices: Vec<String>,
 }
 
+/// Header of an export whose save lacks files, or has earlier versions of them. Its value is a text in UTF-8 that names them.
+pub const SKIPPED_HEADER: &str = "x-regent-skipped";
+
 /// A named save of a home.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

@@ -111,6 +111,24 @@ async fn saved_files_are_copied_into_a_session() {
     assert_eq!(shell(&dev, "s", "cat file other a/b all/a/b"), "one\n".repeat(4));
 }
 
+/// Regression: the export of a save without a large sparse file exited with 0.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
+async fn export_of_a_partial_save_fails_and_names_the_files() {
+    let dev = start(json!({})).await;
+    create(&dev);
+    shell(&dev, "s", "truncate -s 1T sparse");
+    let export = dev.command_at(0, &["home", "export", "work"]).output().unwrap();
+    let told = String::from_utf8_lossy(&export.stderr);
+    assert_eq!(export.status.code(), Some(1), "{told}");
+    assert!(told.lines().last().unwrap().contains("~/sparse"), "{told}");
+    assert!(regent_harness::untar(&export.stdout).path().join("file").exists());
+
+    let copy = dev.path().join("copy");
+    let told = dev.cli_error(&["home", "cp", "work", copy.to_str().unwrap()]);
+    assert!(told.contains("~/sparse") && copy.join("file").exists(), "{told}");
+}
+
 /// Regression: one damaged pack cost all files.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "variation"]

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use clap::Subcommand;
 use futures::TryStreamExt as _;
-use regent_client::{Client, SavePart};
+use regent_client::{Client, Export, SavePart};
 use regent_types::home::{AssignHome, CloneHome, Home, HomeState};
 use regent_types::{AgentId, Code, HomeName, IdError, Memory, SnapshotName, UserName};
 
@@ -89,7 +89,7 @@ pub(crate) enum Command {
         /// Name of the new home.
         new: HomeName,
     },
-    /// Write a home or its snapshot to standard output, as a tar archive.
+    /// Write a home or its snapshot to standard output, as a tar archive. Exits with 1 if the save lacks files.
     Export {
         #[command(flatten)]
         source: SaveArgs,
@@ -311,7 +311,7 @@ async fn export(client: &Client, source: &SaveArgs, part: SavePart<'_>) -> anyho
         return Err(UsageError(format!("the output is a tar archive: add `> {name}.tar`")).into());
     }
     save_first(client, source).await?;
-    let mut archive = client.export_home(part).await?;
+    let Export { mut archive, skipped } = client.export_home(part).await?;
     let mut bytes = 0;
     let mut shown_at = Instant::now();
     // A node can report a failure only by breaking the connection, so the error would blame the network.
@@ -326,7 +326,17 @@ async fn export(client: &Client, source: &SaveArgs, part: SavePart<'_>) -> anyho
             shown_at = Instant::now();
         }
     }
-    Ok(())
+    require_complete(skipped.as_deref())
+}
+
+/// Fails after an export or copy from a save that lacks files, so that no script takes the result for complete.
+fn require_complete(skipped: Option<&str>) -> anyhow::Result<()> {
+    match skipped {
+        Some(skipped) => anyhow::bail!(
+            "the result may be incomplete, because the save lacks files or has earlier versions of them: {skipped}"
+        ),
+        None => Ok(()),
+    }
 }
 
 async fn print_key(client: &Client, source: &SaveArgs, format: Format) -> anyhow::Result<()> {

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use axum::Extension;
 use axum::body::Body;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use regent_state::Permission;
 use regent_state::limits::cut;
+use regent_state::record::{Save, Saves};
 use regent_types::save::{Duty, EXPORT_FOLLOWS, ExportForm};
 use regent_types::{Code, HomeId, HomeName, SnapshotName, UserName, home as api};
 use serde::Deserialize;
@@ -102,7 +103,7 @@ pub(super) async fn list_saved_files(
     request: WriteRequest,
 ) -> Result<Response> {
     let _permit = EXPORTS.open(&request.caller)?;
-    let (_, stream) = open(&request, name, part, ExportForm::Listing).await?;
+    let stream = open(&request, name, part, ExportForm::Listing).await?.stream;
     let folder: api::SavedFolder =
         serde_json::from_slice(&read_answer(stream).await?).map_err(|_| broken())?;
     Ok(response::json(
@@ -115,7 +116,8 @@ pub(super) async fn list_saved_files(
 /// Export a home, a folder or a file
 ///
 /// Returns a tar archive, which an agent reads from the store. Its paths begin with the last name of `path`. The
-/// connection breaks if the archive is incomplete. Needs the same rights as copying files from a session.
+/// connection breaks if the archive is incomplete. If the save itself lacks files, the header `X-Regent-Skipped` names them.
+/// Needs the same rights as copying files from a session.
 #[utoipa::path(get, path = "/api/v1/homes/{name}/export", tag = "homes", operation_id = "exportHome",
     params(("name" = HomeName, Path, description = "Name of the home"), Part),
     responses((status = 200, description = "The tar archive", body = inline(Binary), content_type = "application/octet-stream"), ReadProblems))]
@@ -131,7 +133,11 @@ pub(super) async fn export_home(
     } else {
         ExportForm::Archive
     };
-    let (home, stream) = open(&request, name, part, form).await?;
+    let Opened {
+        home,
+        skipped,
+        stream,
+    } = open(&request, name, part, form).await?;
     let pieces = ReaderStream::with_capacity(stream, READ_BYTES).inspect(move |_| _ = &permit);
     reader.inspect(|reader| reader.allow());
     let app = request.app.clone();
@@ -147,11 +153,25 @@ pub(super) async fn export_home(
             Err(io::Error::other("the access to the home may have been revoked"))
         }
     });
-    Ok((
+    let mut response = (
         [(header::CONTENT_TYPE, "application/octet-stream")],
         Body::from_stream(pieces),
     )
-        .into_response())
+        .into_response();
+    if let Some(skipped) = skipped {
+        let value = HeaderValue::from_bytes(skipped.replace(char::is_control, " ").as_bytes())
+            .expect("a header takes any text without control characters");
+        response.headers_mut().insert(api::SKIPPED_HEADER, value);
+    }
+    Ok(response)
+}
+
+/// A save that an agent has begun to send.
+struct Opened<S> {
+    home: HomeId,
+    /// Entries that the save lacks, as a text.
+    skipped: Option<String>,
+    stream: S,
 }
 
 /// Lets the agent of a home read a part of a save. Returns its stream once the output has begun.
@@ -160,7 +180,7 @@ async fn open(
     name: HomeName,
     part: Part,
     form: ExportForm,
-) -> Result<(HomeId, impl AsyncRead + Unpin + use<>)> {
+) -> Result<Opened<impl AsyncRead + Unpin + use<>>> {
     let Part {
         user, snapshot, path, ..
     } = part;
@@ -176,7 +196,7 @@ async fn open(
     };
     let (home, save) = read(request, name, Selection { user, snapshot }, purpose).await?;
     let duty = Duty::Export {
-        save: save.id,
+        save: save.id.clone(),
         path,
         form,
     };
@@ -189,13 +209,31 @@ async fn open(
     let agent = home.saves.jobs.reader.as_ref().unwrap_or(&home.saves.writer);
     let mut stream = request.app.streams().open_export(agent, job).await?;
     if stream.read_u8().await.map_err(|_| broken())? == EXPORT_FOLLOWS {
-        return Ok((home.saves.id, stream));
+        return Ok(Opened {
+            home: home.saves.id,
+            skipped: skipped_by(&save, &home.saves),
+            stream,
+        });
     }
     let error = String::from_utf8_lossy(&read_answer(stream).await?).replace(char::is_control, " ");
     Err(ApiError::new(
         Code::WrongState,
         format!("cannot read the save: {}", cut(error)),
     ))
+}
+
+/// Returns the entries that a save lacks. The log has their names only for the latest save.
+fn skipped_by(save: &Save, saves: &Saves) -> Option<String> {
+    if !save.is_partial {
+        return None;
+    }
+    let history = &saves.history;
+    let is_latest = history.latest.as_ref().is_some_and(|latest| latest.id == save.id);
+    Some(if is_latest && !history.skipped.is_empty() {
+        history.skipped.clone()
+    } else {
+        "their names are no longer known".to_owned()
+    })
 }
 
 async fn read_answer(stream: impl AsyncRead + Unpin) -> Result<Vec<u8>> {

@@ -3,11 +3,11 @@
 use std::io;
 
 use futures::TryStreamExt as _;
-use regent_client::{Client, SavePart};
+use regent_client::{Client, Export, SavePart};
 use regent_types::home::{SavedFile, Snapshot};
 use regent_types::{HomeName, IdError, Memory, SnapshotName, UserName};
 
-use super::{HomeArgs, parse_save};
+use super::{HomeArgs, parse_save, require_complete};
 use crate::commands::copy::{Location, STDIO};
 use crate::files::unpack::{Destination, refuse_received_links};
 use crate::output::{self, Format};
@@ -117,14 +117,16 @@ pub(super) async fn copy(client: &Client, source: &PathArgs, to: &Location) -> a
         Location::Local(path) => {
             refuse_received_links(path)?;
             let destination = Destination::new(path, part.path, false)?.with_umask();
-            let archive = client.export_home(part).await?;
-            files::receive(archive.map_err(|_| broken()), destination, os::ending_signals()).await
+            let Export { archive, skipped } = client.export_home(part).await?;
+            files::receive(archive.map_err(|_| broken()), destination, os::ending_signals()).await?;
+            require_complete(skipped.as_deref())
         }
         Location::Session(session, path) => {
             let name = files::split(part.path).1.unwrap_or(".");
-            let archive = client.export_home(part).await?;
+            let Export { archive, skipped } = client.export_home(part).await?;
             let archive = archive.map_err(|_| broken());
-            Ok(client.upload_files(session, path, Some(name), archive).await?)
+            client.upload_files(session, path, Some(name), archive).await?;
+            require_complete(skipped.as_deref())
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::app::AppState;
 
 /// Headers that the console may send, and those that it may read.
 const REQUEST_HEADERS: &str = "authorization, content-type, idempotency-key, if-match, last-event-id";
-const RESPONSE_HEADERS: &str = "etag, retry-after, x-regent-index, x-request-id";
+const RESPONSE_HEADERS: &str = "etag, retry-after, x-regent-index, x-regent-skipped, x-request-id";
 /// Seconds for which browsers remember the answer. Browsers limit it to two hours.
 const MAX_AGE: &str = "7200";
 
