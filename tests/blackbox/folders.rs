@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::homes::{run, shell};
 use crate::isolation::require_sandbox_for_regent;
+use crate::saves::{runs_on, wait_for};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and the sandbox"]
@@ -42,4 +43,39 @@ async fn agent_opens_files_regularly_and_before_a_stop() {
             run(&dev, "session wake s --wait");
         }
     }
+}
+
+/// Regression: the folder was empty after a drain, and the status found no problem.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and the sandbox"]
+async fn folders_on_two_local_disks_are_told_apart() {
+    require_sandbox_for_regent();
+    let top = tempfile::tempdir().unwrap();
+    let mut dev = Dev::single();
+    let template = json!({ "metadata": { "name": "team" }, "spec": {
+        "command": ["sleep", "1000"],
+        "folders": [{ "name": "team", "mountPath": "/team" }],
+    } });
+    dev.api(0).post("templates", template).await.ok(201);
+    for (agent, disk) in [("first", "one"), ("other", "two"), ("same", "one")] {
+        let path = top.path().join(disk);
+        fs::create_dir_all(&path).unwrap();
+        fs::write(path.join("disk"), disk).unwrap();
+        let folder = format!("team={}", path.display());
+        dev.add_agent(agent, &["--isolation", "sandbox", "--folder", &folder])
+            .await;
+        dev.agent_online(&agent.parse().unwrap()).await;
+        if agent == "first" {
+            run(&dev, "session create team --name s --on-host-lost replace --wait");
+        }
+    }
+    wait_for(&dev, "cluster", |status| {
+        status["problems"]
+            .to_string()
+            .contains("agents first and other have different folders named team")
+    })
+    .await;
+    run(&dev, "agent drain first");
+    runs_on(&dev, "s", "same").await;
+    assert_eq!(shell(&dev, "s", "cat /team/disk"), "one");
 }

@@ -87,3 +87,28 @@ async fn apply(dev: &Dev, name: &str, spec: Value) {
         .await
         .ok(201);
 }
+
+/// Regression: an open template with the name of a deleted one gave a former user her bound home back.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
+async fn bound_home_stays_closed_under_a_reused_name() {
+    let dev = Dev::single();
+    let (admin, ada) = (dev.api(0), dev.api(0).user("ada", "user").await);
+    let template = |spec| json!({ "metadata": { "name": "lab" }, "spec": spec });
+    let reserved = json!({ "command": ["sleep", "1000"], "allowedUsers": ["ada"] });
+    admin.post("templates", template(reserved)).await.ok(201);
+    crate::homes::run(
+        &dev,
+        "session create lab --name s --user ada --home work --queue --wait",
+    );
+    crate::homes::run(&dev, "home snapshot work first --user ada");
+    let files = "homes/work/files?snapshot=first";
+    ada.get(files).await.is(200);
+
+    admin.delete("templates/lab").await.is(204);
+    admin
+        .post("templates", template(json!({ "command": ["true"] })))
+        .await
+        .ok(201);
+    ada.get(files).await.is(403);
+}

@@ -38,6 +38,7 @@ mod http_certificate;
 mod installed_files;
 mod isolation;
 mod keepalives;
+mod kept_work;
 mod lease_hold;
 mod locked_templates;
 mod login;
@@ -85,6 +86,7 @@ mod trace_settings;
 #[cfg(feature = "otlp")]
 mod traces;
 mod transfer;
+mod trash;
 mod unhealthy_agent;
 #[cfg(feature = "testing")]
 mod upgrade;

@@ -235,7 +235,16 @@ async fn restored_cluster_never_reuses_tokens_and_delays_leases() {
     let sessions = api.get("sessions").await.ok(200);
     assert_eq!(sessions["total"], 2);
     let login = json!({ "username": "anna", "password": regent_harness::wire::PASSWORD });
-    old.with_token("").post("auth/login", login).await.ok(200);
+    // Regression: a user who was deleted after the backup logged in with her old password.
+    let anonymous = old.with_token("");
+    anonymous
+        .post("auth/login", login.clone())
+        .await
+        .problem(403, "forbidden");
+    let problems = api.get("cluster").await.ok(200)["problems"].to_string();
+    assert!(problems.contains("regent cluster confirm-accounts"), "{problems}");
+    api.post("cluster/confirm-accounts", json!(null)).await.ok(200);
+    anonymous.post("auth/login", login).await.ok(200);
     let command = api
         .get(&format!("commands/{}", past.pending_command))
         .await

@@ -52,6 +52,7 @@ impl Builder {
             labels: Labels::new(),
             allowed_users: None,
             allowed_groups: None,
+            allows_all: false,
             senders: None,
             metadata: String::new(),
             capabilities: Capabilities {

@@ -149,8 +149,8 @@ function Drain({ agent, onClose }: { agent: Agent; onClose: () => void }) {
       <p>
         The agent has {plural(usageOf(agent).sessions, 'session')} and accepts no new ones. Sessions with the policy
         "replace" move to other agents, and the others follow at the deadline. Saved homes move with them. A session
-        whose home cannot follow ends instead, and keeps its files; a temporary home is deleted 24 hours later.
-        Hibernated sessions are stopped, and stay asleep.
+        whose home cannot follow ends instead, and keeps its files; a temporary home goes to the trash 24 hours later.
+        Paused programs end at the deadline, and their sessions stay asleep.
       </p>
       <Field
         label="Move or end the remaining sessions after"

@@ -143,7 +143,7 @@ function HomeButtons({ home, recover, open }: { home: Home; recover: () => void;
 
 async function remove(home: Home): Promise<void> {
   const name = `${home.name}${home.user ? ` of ${home.user}` : ''}`;
-  const goesToTrash = home.state === 'persistent' || (home.state === 'expiring' && home.savedAt && !isAdmin.value);
+  const goesToTrash = home.state === 'persistent' || (home.state === 'expiring' && home.user);
   const now = !goesToTrash;
   const text = now
     ? `All files and snapshots of home ${name} are lost for good.`

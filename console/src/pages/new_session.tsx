@@ -43,6 +43,7 @@ function SessionForm({ template }: { template: Template }) {
   const [entered, setEntered] = useState<Record<string, string>>(linked ? { home: linked, persistentHome: 'yes' } : {});
   const { cpu, memory, disk } = resourcesOf(template, entered.size);
   const isKept = entered.persistentHome ? entered.persistentHome === 'yes' : Boolean(spec.persistentHome);
+  const isErased = entered.persistentHome ? !isKept : spec.persistentHome === false;
   const track = (event: Event) => {
     const { name, value } = event.target as HTMLInputElement;
     if (['home', 'persistentHome', 'size', 'user'].includes(name)) setEntered({ ...entered, [name]: value.trim() });
@@ -104,7 +105,10 @@ function SessionForm({ template }: { template: Template }) {
               owner={entered.user || (user.value?.username ?? '')}
             />
           ) : (
-            <p class="attention warning">The session gets a temporary home. Its files are deleted with the session.</p>
+            <p class="attention warning">
+              The session gets a temporary home.{' '}
+              {isErased ? 'Its files are deleted with the session.' : 'Its files go to the trash with the session.'}
+            </p>
           )}
         </div>
         <details>
@@ -221,7 +225,7 @@ export function describeHome(
   if (isOfOther && (home.bound || allowExec === false)) return refused(`belongs to template ${home.template}`);
   if (home.session) return refused(`is in use by session ${home.session}`);
   const where = home.storage ? ` on storage ${home.storage}` : home.agentId ? ` on agent ${home.agentId}` : '';
-  const binds = isOfOther && (network === 'restricted' || allowedUsers?.length || allowedGroups?.length);
+  const binds = isOfOther && (network === 'restricted' || allowedUsers || allowedGroups);
   return usable(
     `The session continues with home ${name}${where}.${binds ? ' Afterwards, no other template can use this home.' : ''}`,
   );

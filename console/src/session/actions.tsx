@@ -180,7 +180,7 @@ export function deleteText(session: Session): string {
   const effect = hasEnded(session)
     ? `Session ${session.name} cannot be restarted afterwards.`
     : `This ends the program of session ${session.name} for good.`;
-  return `${effect} ${session.home ? `Its persistent home ${session.home} is kept.` : 'Its temporary home is deleted, with all files.'}`;
+  return `${effect} ${session.home ? `Its persistent home ${session.home} is kept.` : 'Its temporary home goes to the trash for up to 7 days, unless it was created with "Keep the home directory: no".'}`;
 }
 
 /** The buttons that the state of the session allows. On its page, `NextAction` wakes it, or restarts it after its end. */

@@ -187,7 +187,7 @@ function About({ session, more }: { session: Session; more: Session | null }) {
   const agent = session.agentId;
   const template = findTemplate(session.template);
   // Guests do not get the name of a persistent home.
-  const unnamedHome = session.persistentHome ? 'persistent' : 'temporary, deleted with the session';
+  const unnamedHome = session.persistentHome ? 'persistent' : 'temporary, ends with the session';
   return (
     <Panel title="About">
       <Facts

@@ -28,8 +28,8 @@ test('an ended session offers actions until it is deleted', () => {
 });
 
 test('every deletion says what happens to the files', () => {
-  expect(deleteText(session('running'))).toContain('temporary home is deleted');
-  expect(deleteText(session('failed'))).toContain('temporary home is deleted');
+  expect(deleteText(session('running'))).toContain('temporary home goes to the trash');
+  expect(deleteText(session('failed'))).toContain('temporary home goes to the trash');
   expect(deleteText(session('running', { home: 'work' }))).toContain('home work is kept');
 });
 

@@ -49,6 +49,7 @@ pub use self::membership::ClusterIdentity;
 use self::runs::RunTable;
 pub use self::runs::{MAX_PARALLEL, MAX_QUEUED, MAX_REMEMBERED, key_of};
 pub use crate::clock::Millis;
+use crate::disk::Space;
 use crate::execute::journal::{Outcome, RunKey};
 use regent_runtime::{HomeReport, Observed};
 
@@ -105,6 +106,9 @@ pub struct Controller {
     /// Reason why this machine cannot start sessions.
     problem: Option<String>,
     disk: Option<DiskReport>,
+    /// Sent only once, because the answer outdates it.
+    bytes_wanted: Option<u64>,
+    folder_ids: Option<BTreeMap<String, String>>,
     /// Description of a lack of disk space.
     shortage: Option<String>,
     /// Required software that this machine lacks. `None` before the first check.
@@ -133,6 +137,8 @@ impl Controller {
             inventory: SessionInventory::default(),
             problem: None,
             disk: None,
+            bytes_wanted: None,
+            folder_ids: None,
             shortage: None,
             missing: None,
             progress_sent_at: BTreeMap::new(),
@@ -272,9 +278,18 @@ impl Controller {
     }
 
     /// Reports the use of the disk, and whether little of it is left.
-    pub fn set_disk(&mut self, disk: DiskReport, shortage: Option<String>) {
-        self.disk = Some(disk);
+    pub(crate) fn set_disk(&mut self, space: Space) {
+        let Space {
+            report,
+            shortage,
+            bytes_wanted,
+        } = space;
+        self.disk = Some(report);
+        self.bytes_wanted = bytes_wanted;
         if shortage.is_some() == self.shortage.is_some() {
+            if let Some(bytes @ 1..) = bytes_wanted {
+                self.request_bytes(bytes);
+            }
             return;
         }
         if let Some(problem) = &shortage {
@@ -287,6 +302,23 @@ impl Controller {
         }
         self.shortage = shortage;
         if self.is_up() {
+            self.heartbeat();
+        }
+    }
+
+    /// Asks the cluster to erase homes in the trash.
+    pub(crate) fn request_bytes(&mut self, bytes: u64) {
+        self.bytes_wanted = Some(bytes);
+        if self.is_up() {
+            self.heartbeat();
+        }
+    }
+
+    /// Reports the ids of the shared folders.
+    pub(crate) fn set_folder_ids(&mut self, ids: BTreeMap<String, String>) {
+        let has_changed = self.folder_ids.as_ref() != Some(&ids);
+        self.folder_ids = Some(ids);
+        if has_changed && self.is_up() {
             self.heartbeat();
         }
     }
@@ -537,6 +569,7 @@ impl Controller {
     }
 
     fn heartbeat(&mut self) {
+        let bytes_wanted = self.bytes_wanted.take();
         self.send(AgentFrame::Heartbeat(Heartbeat {
             status: "online".to_owned(),
             active_sessions: u32::try_from(self.inventory.live_count()).unwrap_or(u32::MAX),
@@ -544,6 +577,8 @@ impl Controller {
             problem: self.problem.clone().or_else(|| self.shortage.clone()),
             low_on_disk: self.problem.is_none() && self.shortage.is_some(),
             disk: self.disk,
+            bytes_wanted,
+            folder_ids: self.folder_ids.clone(),
             missing: self.missing.clone(),
             shutting_down: self.shutdown == Some(Shutdown::Machine),
         }));

@@ -14,10 +14,10 @@ use std::time::Duration;
 use futures::stream::{self, StreamExt as _};
 use parking_lot::Mutex;
 use regent_runtime::disk::{DiskTarget, DiskUsage};
-use regent_runtime::{Exit, Runtime, RuntimeError, StartSpec, run_blocking};
+use regent_runtime::{Exit, Runtime, RuntimeError, SessionRef, StartSpec, run_blocking};
 use regent_types::frame::{DiskReport, HomeSize};
-use regent_types::{Memory, SessionName};
-use tokio::sync::{Semaphore, mpsc};
+use regent_types::{HomeId, Memory, SessionName};
+use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::ballast::Ballast;
@@ -27,6 +27,8 @@ use crate::finding::Report;
 
 /// Interval at which the free space is read.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The same while files are being deleted.
+const DELETING_INTERVAL: Duration = Duration::from_millis(20);
 /// Concurrent measurements of the agent, and as many for users.
 const MAX_MEASUREMENTS: usize = 4;
 /// Timeout of a measurement. Enough for some million files.
@@ -37,14 +39,23 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 const USER_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Remedy for a disk on which no session can start.
-pub(crate) const FULL: &str = "the agent's disk is full; free space with `regent session delete` or, as an admin, `regent home delete --now`";
+pub(crate) const FULL: &str = "the agent's disk is full; free space with `regent session delete --erase` or, as an admin, `regent home delete --now`";
 
 /// Result of watching the disk.
 pub(crate) enum DiskEvent {
     Halt(Report),
-    /// Figures for metrics, and the description of a shortage.
-    Space(DiskReport, Option<String>),
+    Space(Space),
     HomeSize(HomeSize),
+}
+
+/// A measurement of the free space.
+#[derive(Debug)]
+pub(crate) struct Space {
+    pub(crate) report: DiskReport,
+    /// Description of a shortage.
+    pub(crate) shortage: Option<String>,
+    /// See [`Heartbeat::bytes_wanted`](regent_types::frame::Heartbeat::bytes_wanted).
+    pub(crate) bytes_wanted: Option<u64>,
 }
 
 /// Disk space of an agent.
@@ -53,6 +64,7 @@ pub(crate) struct Disk {
     pub(crate) policy: Mutex<DiskPolicy>,
     ballast: Ballast,
     user_measurements: Semaphore,
+    check_requests: Notify,
 }
 
 impl Disk {
@@ -62,7 +74,23 @@ impl Disk {
             policy: Mutex::default(),
             ballast: Ballast::of(data),
             user_measurements: Semaphore::new(MAX_MEASUREMENTS),
+            check_requests: Notify::new(),
         }
+    }
+
+    /// Reads the free space at once, because a home has entered or left the trash.
+    pub(crate) fn check_now(&self) {
+        self.check_requests.notify_one();
+    }
+
+    /// Measures the home of a session that was removed. Returns `None` if the runtime cannot do that.
+    pub(crate) async fn measure_ended(&self, session: &SessionRef, home: HomeId) -> Option<DiskUsage> {
+        let target = DiskTarget {
+            session: session.session.clone(),
+            start_id: session.start_id,
+            home,
+        };
+        measure(&*self.runtime, &target, START_TIMEOUT).await.ok()
     }
 
     /// Returns the bytes of a session, for display.
@@ -81,9 +109,11 @@ impl Disk {
         // Two loops, because a scan can take minutes, and the free space must stay current meanwhile.
         let watch_space = async {
             while !events.is_closed() {
-                self.check_space(&events).await;
+                let is_deleting = self.runtime.is_deleting_files();
+                self.check_space(is_deleting, &events).await;
                 self.clone().fill_ballast().await;
-                sleep(INTERVAL).await;
+                let pause = if is_deleting { DELETING_INTERVAL } else { INTERVAL };
+                let _ = timeout(pause, self.check_requests.notified()).await;
             }
         };
         let watch_sessions = async {
@@ -99,14 +129,19 @@ impl Disk {
     }
 
     /// Reads the free space. Reports it, and the sessions to halt.
-    async fn check_space(&self, events: &mpsc::Sender<DiskEvent>) {
+    async fn check_space(&self, is_deleting: bool, events: &mpsc::Sender<DiskEvent>) {
         let spaces = self.runtime.disk_space().await;
         let mut found = Vec::new();
         {
             let mut policy = self.policy.lock();
             policy.record_space(spaces);
             found.extend(policy.halts().into_iter().map(DiskEvent::Halt));
-            found.push(DiskEvent::Space(policy.report(), policy.problem()));
+            found.push(DiskEvent::Space(Space {
+                report: policy.report(),
+                shortage: policy.problem(),
+                // Space that is about to return would be asked for twice.
+                bytes_wanted: (!is_deleting).then(|| policy.bytes_wanted()),
+            }));
         }
         for event in found {
             // Fails only while the agent is exiting.

@@ -351,6 +351,13 @@ impl Executor {
             .await
     }
 
+    /// Like [`Executor::stop_with_machine`], but the runtime keeps the exit.
+    pub(crate) async fn halt_with_machine(&self, session: &SessionRef) -> Result<(), RuntimeError> {
+        self.writers.finish(&session.session, FULL_GRACE).await;
+        self.keep_log(session, self.runtime.halt(session, FULL_GRACE))
+            .await
+    }
+
     /// Ends the program of a session that is unhealthy or too large. Needs no journal entry, because no command requested it.
     pub(crate) async fn halt(&self, session: &SessionRef, grace: Duration) -> Result<(), String> {
         self.writers.finish(&session.session, grace).await;
@@ -451,7 +458,10 @@ impl Executor {
                 if let Some(home) = home {
                     self.remove_home(*home, session.token).await?;
                 }
-                Ok(serde_json::Value::Null)
+                match action::measured_home_of(command) {
+                    Some(home) => self.measure_or_remove(session, home).await,
+                    None => Ok(serde_json::Value::Null),
+                }
             }
             Action::RemoveHome(home, token) => {
                 let removed = self.remove_home(*home, *token).await;
@@ -530,9 +540,31 @@ impl Executor {
 
     async fn remove_home(&self, home: HomeId, token: FencingToken) -> Result<(), RuntimeError> {
         match &self.saves {
-            Some(saves) => saves.remove_home(home, token).await,
-            None => self.runtime.remove_home(home, token).await,
+            Some(saves) => saves.remove_home(home, token).await?,
+            None => self.runtime.remove_home(home, token).await?,
         }
+        self.disk.check_now();
+        Ok(())
+    }
+
+    /// Returns the result of a stop whose home goes to the trash. Deletes the home if it is certainly empty.
+    async fn measure_or_remove(
+        &self,
+        session: &SessionRef,
+        home: HomeId,
+    ) -> Result<serde_json::Value, RuntimeError> {
+        let Some(usage) = self.disk.measure_ended(session, home).await else {
+            return Ok(serde_json::Value::Null);
+        };
+        // The only inode is that of the folder.
+        let bytes = if usage.total.files == 1 {
+            self.remove_home(home, session.token).await?;
+            0
+        } else {
+            self.disk.check_now();
+            usage.home_bytes.max(1)
+        };
+        Ok(serde_json::json!({ regent_types::frame::HOME_BYTES: bytes }))
     }
 
     async fn result_of_start(&self, started: &Observed) -> serde_json::Value {

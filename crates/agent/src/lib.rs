@@ -23,6 +23,7 @@ mod error;
 mod error_chain;
 pub mod execute;
 mod finding;
+mod folder_ids;
 mod folders;
 #[cfg(feature = "testing")]
 #[doc(hidden)]

@@ -1,7 +1,8 @@
 //! Stops the sessions before their machine shuts down, and saves their homes.
 //!
 //! The stop needs no control plane, because that may be shutting down too. The log keeps the sessions as they are. After the boot
-//! the agent no longer has them, so the running ones start again, and the hibernated ones at their wake.
+//! the agent no longer has them, so the running ones start again, and the hibernated ones at their wake. A session that runs once
+//! is only halted, so that the agent reports its exit after the boot.
 //!
 //! Every replica does this, one after the other, because there may be no leader. The stops are idempotent, and they only end
 //! programs that the machine is about to kill.
@@ -70,7 +71,12 @@ async fn stop_all(executor: &Executor, runtime: &dyn Runtime) {
             start_id: observed.start_id,
             token: highest.max(observed.token),
         };
-        if let Err(error) = executor.stop_with_machine(&session).await {
+        let stopped = if observed.notes.runs_once && observed.state == ObservedState::Running {
+            executor.halt_with_machine(&session).await
+        } else {
+            executor.stop_with_machine(&session).await
+        };
+        if let Err(error) = stopped {
             tracing::warn!(
                 session = %session.session,
                 error = error_chain(&error),

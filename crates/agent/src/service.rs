@@ -39,6 +39,7 @@ use crate::execute::journal::Outcome;
 use crate::execute::lease_check::LeaseCheck;
 use crate::execute::{Executor, Takeover};
 use crate::finding::Report;
+use crate::folder_ids::FolderIdCheck;
 use crate::health::HealthChecks;
 use crate::machine_shutdown;
 use crate::members;
@@ -115,6 +116,7 @@ struct AgentService {
     disk_events: mpsc::Receiver<DiskEvent>,
     checked: mpsc::Receiver<Checked>,
     software: SoftwareCheck,
+    folder_ids: FolderIdCheck,
     /// Sessions with an outcome or an event since the last check. The list of the next check may be older than that.
     changed_since_check: BTreeSet<SessionName>,
     self_check_requests: Arc<Notify>,
@@ -180,11 +182,12 @@ impl AgentService {
                 Some(report) = self.findings.recv() => self.handle_finding(report),
                 Some(event) = self.disk_events.recv() => match event {
                     DiskEvent::Halt(report) => self.handle_finding(report),
-                    DiskEvent::Space(report, shortage) => self.controller.set_disk(report, shortage),
+                    DiskEvent::Space(space) => self.controller.set_disk(space),
                     DiskEvent::HomeSize(size) => self.controller.home_measured(boot_ms(), size),
                 },
                 Some(checked) = self.checked.recv() => self.handle_check(checked),
                 Some(missing) = self.software.missing.recv() => self.controller.set_missing(missing),
+                Some(ids) = self.folder_ids.results.recv() => self.controller.set_folder_ids(ids),
             }
             self.run_effects().await?;
             // A replica keeps its lease until its running commands are reported, so that the next leader

@@ -235,6 +235,7 @@ async fn start(
                 folders: Vec::new(),
                 allowed_users: None,
                 allowed_groups: None,
+                allow_all: false,
                 senders: None,
                 metadata: serde_json::Value::Null,
                 capabilities: None,

@@ -15,8 +15,8 @@ use anyhow::Context as _;
 use futures::StreamExt as _;
 use regent_client::{Client, Consistency};
 use regent_server::recovery::{
-    self, FirstMember, OfflineError, Position, RecoveryCandidate, RecoveryCandidates, RecoveryKey,
-    RestoreOptions, RestoredCluster, SnapshotError, Summary,
+    self, FirstMember, KeptTokens, OfflineError, Position, RecoveryCandidate, RecoveryCandidates,
+    RecoveryKey, RestoreOptions, RestoredCluster, SnapshotError, Summary,
     encryption::{self, ReadError},
 };
 use regent_types::{NodeId, Revision, Time};
@@ -29,8 +29,14 @@ use crate::{input, secrets};
 
 /// A download fails after this time without data.
 const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
+/// File in the new data folder for the token that `restore` creates.
+const ADMIN_TOKEN_FILE: &str = "restored-admin.token";
 /// Description of a backup with a higher feature level than this program has.
 const NEWER_CONTENT: &str = "intact; restoring it needs the version that the nodes run";
+
+/// Request after each restore. The command follows.
+pub(crate) const CHECK_ACCOUNTS: &str = "Users, passwords and roles are as in the backup, so nobody can log in yet. Repeat each \
+    later deletion, new password and lower role, then run:\n   ";
 
 const BACKUP_HELP: &str = "\
 If the cluster has a store of homes, the backup is encrypted, and a restore needs the output of
@@ -43,7 +49,8 @@ const RESTORE_HELP: &str = "\
 For a cluster from `regent init`, use `regent init --restore`.
 
 This command works on files and needs no running cluster. Start the new node afterwards, and add
-further nodes with `regent cluster add`.
+further nodes with `regent cluster add`. Nobody can log in until an admin has confirmed the
+accounts; this command prints how.
 
 Without --old-cluster-is-dead, the new cluster grants no leases and accepts no agents for 1
 hour, because programs may still act under leases of the old cluster. With --keep-tokens, tokens
@@ -54,8 +61,7 @@ than those of all earlier clusters.
 
 Example:
   regent cluster restore monday.backup --recovery-key-file recovery.key --data /var/lib/regent \\
-      --node-id 1 --peer 10.0.0.1:7000 --http https://10.0.0.1:8000 \\
-      --bootstrap-token-file admin.token";
+      --node-id 1 --peer 10.0.0.1:7000 --http https://10.0.0.1:8000";
 
 const RECOVER_HELP: &str = "\
 This command works on files, while no node uses these directories. Start the new node
@@ -100,7 +106,7 @@ pub(crate) struct NewClusterArgs {
     /// Confirm that all old nodes, agents and lease holders have stopped.
     #[arg(long)]
     old_cluster_is_dead: bool,
-    /// File with a new API token for an administrator, at least 16 characters.
+    /// File with a new API token for an administrator, at least 16 characters [default: `restore` creates one].
     #[arg(long, value_name = "FILE")]
     bootstrap_token_file: Option<PathBuf>,
     /// Start above this revision; needed only after a restore with a clock that was ahead.
@@ -270,10 +276,30 @@ pub(crate) async fn restore(args: RestoreArgs, format: Format) -> anyhow::Result
     }
     let (founder, mut terms) = args.new.parse(args.data)?;
     terms.recovery_key = key;
+    terms.is_backup = true;
+    let new_token = terms.admin_token.is_none().then(|| secrets::random("regent_"));
+    if let Some(token) = &new_token {
+        terms.admin_token = Some(recovery::hash_token(token).map_err(UsageError)?);
+    }
     let founded = recovery::restore(&backup, &founder, &terms).await?;
     store_keyring(&founded, &founder)?;
-    print(format, &NewClusterRecord::new(&founded), || {
-        print_new_cluster(&founded, &founder, &args.new)
+    let token_file =
+        (args.new.bootstrap_token_file.clone()).unwrap_or_else(|| founder.data.join(ADMIN_TOKEN_FILE));
+    if let Some(token) = new_token {
+        secrets::write(&token_file, &token)?;
+    }
+
+    let record = NewClusterRecord {
+        admin_token_file: Some(token_file.clone()),
+        ..NewClusterRecord::new(&founded)
+    };
+    print(format, &record, || {
+        print_new_cluster(&founded, &founder, args.new.keep_tokens, Some(&token_file))?;
+        output::line(format!(
+            "{CHECK_ACCOUNTS} REGENT_TOKEN=\"$(cat '{}')\" regent cluster confirm-accounts --url {}",
+            token_file.display(),
+            founder.http
+        ))
     })
 }
 
@@ -322,7 +348,10 @@ pub(crate) async fn recover(args: RecoverArgs, format: Format) -> anyhow::Result
         new_cluster: founded.as_ref().map(NewClusterRecord::new),
     };
     print(format, &record, || match (&new_cluster, &founded) {
-        (Some((founder, _)), Some(founded)) => print_new_cluster(founded, founder, &args.new),
+        (Some((founder, _)), Some(founded)) => {
+            let token_file = args.new.bootstrap_token_file.as_deref();
+            print_new_cluster(founded, founder, args.new.keep_tokens, token_file)
+        }
         _ => output::line("no cluster was created (--dry-run)"),
     })
 }
@@ -378,7 +407,12 @@ impl NewClusterArgs {
         let terms = RestoreOptions {
             at: recovery::wall_ms(),
             above: self.above_revision.unwrap_or(Revision(0)),
-            keep_tokens: self.keep_tokens,
+            kept_tokens: if self.keep_tokens {
+                KeptTokens::All
+            } else {
+                KeptTokens::None
+            },
+            is_backup: false,
             old_cluster_is_dead: self.old_cluster_is_dead,
             admin_token,
             recovery_key: None,
@@ -454,7 +488,8 @@ fn print_survivors(survivors: &RecoveryCandidates, losses: &[String]) -> anyhow:
 fn print_new_cluster(
     founded: &RestoredCluster,
     founder: &FirstMember,
-    args: &NewClusterArgs,
+    has_kept_tokens: bool,
+    token_file: Option<&Path>,
 ) -> Result<(), output::WriteError> {
     output::line(format!(
         "created cluster {} from cluster {}: {}; its first revision is {}",
@@ -469,7 +504,7 @@ fn print_new_cluster(
              last revision of this cluster as --above-revision, or fencing tokens may fall",
         );
     }
-    output::line(match (args.keep_tokens, &args.bootstrap_token_file) {
+    output::line(match (has_kept_tokens, token_file) {
         (true, _) => {
             "all API tokens are valid, including those that were revoked after this data was written"
                 .to_owned()
@@ -578,6 +613,8 @@ struct NewClusterRecord {
     former_cluster_id: String,
     revision: Revision,
     no_lease_before: Option<Time>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    admin_token_file: Option<PathBuf>,
     content: ContentRecord,
 }
 
@@ -588,6 +625,7 @@ impl NewClusterRecord {
             former_cluster_id: founded.former.to_string(),
             revision: founded.revision,
             no_lease_before: founded.content.no_lease_before.map(Time),
+            admin_token_file: None,
             content: ContentRecord::new(&founded.content),
         }
     }

@@ -46,6 +46,15 @@ impl Client {
         self.fetch(ApiRequest::post(["cluster", "unfreeze"])).await
     }
 
+    /// Lets users log in again after a restore from a backup.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins.
+    pub async fn confirm_accounts(&self) -> Result<Cluster, Error> {
+        self.fetch(ApiRequest::post(["cluster", "confirm-accounts"]))
+            .await
+    }
+
     /// Stops waiting for a lost store after a restore.
     ///
     /// # Errors

@@ -211,13 +211,22 @@ impl Client {
         .await
     }
 
-    /// Ends a session and deletes its files, except for a persistent home. Returns before it has ended.
+    /// Ends a session, and moves a temporary home to the trash. Returns before it has ended.
     /// Further calls return the same command.
     ///
     /// # Errors
     /// [`Code::SessionNotFound`]; [`Code::Forbidden`] for another user's session.
     pub async fn delete_session(&self, name: &SessionName) -> Result<SessionAction, Error> {
         self.fetch(ApiRequest::delete(["sessions", name.as_str()])).await
+    }
+
+    /// Like [`Client::delete_session`], but erases a temporary home.
+    ///
+    /// # Errors
+    /// As for [`Client::delete_session`].
+    pub async fn erase_session(&self, name: &SessionName) -> Result<SessionAction, Error> {
+        self.fetch(ApiRequest::delete(["sessions", name.as_str()]).query([("erase", true.to_string())]))
+            .await
     }
 
     /// Starts the program of a session again, with the same home. Also for sessions that failed or exited. Returns before it

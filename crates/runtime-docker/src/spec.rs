@@ -321,6 +321,7 @@ mod tests {
             },
             exclusive: None,
             is_automatic_restart: false,
+            runs_once: false,
             disk: None,
             port: Some(PortSpec {
                 container_port: Some(3000),

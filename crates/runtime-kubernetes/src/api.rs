@@ -32,8 +32,10 @@ pub(crate) const WATCH_SECONDS: u32 = 20;
 /// Objects in one response. A longer list takes several requests, so that each stays within its timeout.
 pub(crate) const PAGE_SIZE: u32 = 250;
 
-/// Parts of the messages about a quota that is used up, and about a new one whose use is not counted yet.
-const QUOTA_ERRORS: [&str; 2] = ["exceeded quota", "status unknown for quota"];
+/// Part of the message about a quota that is used up.
+const QUOTA_EXCEEDED: &str = "exceeded quota";
+/// That, and a part of the message about a new quota whose use is not counted yet.
+const QUOTA_ERRORS: [&str; 2] = [QUOTA_EXCEEDED, "status unknown for quota"];
 
 /// Reason why a request failed.
 #[derive(Debug, thiserror::Error)]
@@ -74,6 +76,10 @@ impl ApiError {
     /// Quotas, limit ranges and webhooks return "forbidden" as well, but only RBAC says that a user "cannot" use a resource.
     fn lacks_permission(&self) -> bool {
         matches!(self, Self::Rejected(status) if status.is_forbidden() && status.message.contains("\" cannot "))
+    }
+
+    pub(crate) fn is_over_quota(&self) -> bool {
+        matches!(self, Self::Rejected(status) if status.is_forbidden() && status.message.contains(QUOTA_EXCEEDED))
     }
 
     /// Returns whether the same request may succeed later. An exceeded quota can free up, but a missing permission

@@ -19,7 +19,7 @@ use crate::forward::PortForwarder;
 use crate::names::Scope;
 use crate::options::KubernetesOptions;
 use crate::pods::PodStatus;
-use crate::record::{SessionPhase, SessionRecord};
+use crate::record::{ExitRecord, SessionPhase, SessionRecord};
 use crate::workload::{self, Workload};
 
 /// Events buffered for a slow subscriber. A subscriber that falls further behind receives `Lagged`.
@@ -51,10 +51,12 @@ pub(crate) struct Backend {
 }
 
 /// Eviction of a pod.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct SeenEviction {
     pub(crate) pod_uid: String,
     pub(crate) reason: String,
+    /// End of its program, if the watch has seen that before the pod was gone.
+    pub(crate) exit: Option<ExitRecord>,
 }
 
 impl Backend {
@@ -170,10 +172,10 @@ impl Backend {
         Err(config_maps.too_many_conflicts(&name))
     }
 
-    fn seen_eviction(&self, record: &SessionRecord) -> Option<String> {
+    fn seen_eviction(&self, record: &SessionRecord) -> Option<SeenEviction> {
         let evictions = self.evictions.lock();
         let seen = evictions.get(&record.session)?;
-        (record.pod.as_ref() == Some(&seen.pod_uid)).then(|| seen.reason.clone())
+        (record.pod.as_ref() == Some(&seen.pod_uid)).then(|| seen.clone())
     }
 
     /// Like [`Backend::workload`], for an action that relies on the result: no former leader can change the session afterwards.

@@ -5,7 +5,7 @@
 use kube::ResourceExt as _;
 use kube::api::{DeleteParams, DynamicObject, Preconditions};
 use regent_runtime::stamps::HomeStamp;
-use regent_runtime::{HomeReport, RuntimeError, StartSpec};
+use regent_runtime::{HomeReport, RuntimeError, RuntimeEvent, StartSpec};
 use regent_types::{FencingToken, HomeId, Revision};
 use serde_json::{Value, json};
 
@@ -43,11 +43,16 @@ impl Backend {
         }
         match claims.create(&wanted).await {
             Ok(_) => Ok(Some(user.to_owned())),
-            Err(error) if !error.is_already_exists() => Err(create_error(
-                error,
-                &claims.display_name(&name),
-                &spec.session_ref(),
-            )),
+            Err(error) if !error.is_already_exists() => {
+                if error.is_over_quota() {
+                    self.report(RuntimeEvent::HomesAtLimit);
+                }
+                Err(create_error(
+                    error,
+                    &claims.display_name(&name),
+                    &spec.session_ref(),
+                ))
+            }
             // Another call has just created it.
             Err(_) if self.mark_home(spec.home.id, spec.token).await?.is_some() => Ok(Some(user.to_owned())),
             Err(_) => Err(RuntimeError::Waiting {

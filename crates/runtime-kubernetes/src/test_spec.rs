@@ -59,6 +59,7 @@ pub(crate) fn spec() -> StartSpec {
         },
         exclusive: None,
         is_automatic_restart: false,
+        runs_once: false,
         disk: None,
         port: None,
         network: regent_types::template::Network::Public,

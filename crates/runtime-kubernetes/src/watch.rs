@@ -23,7 +23,7 @@ use crate::api::{PAGE_SIZE, WATCH_SECONDS, drop_managed_fields};
 use crate::backend::{Backend, SeenEviction};
 use crate::monitor::{Finding, SessionMonitor};
 use crate::names::{key, label};
-use crate::pods::PodStatus;
+use crate::pods::{ContainerStatus, PodStatus};
 use crate::record::{ExitRecord, SessionPhase};
 use crate::workload::{Workload, session_of};
 
@@ -121,12 +121,22 @@ fn remember_eviction(backend: &Backend, event: &Event<DynamicObject>) {
         return;
     };
     let pod = PodStatus::read(object);
-    if let (Some(session), Some(reason)) = (session_of(object), pod.eviction) {
-        let pod_uid = pod.uid;
-        backend
-            .evictions
-            .lock()
-            .insert(session, SeenEviction { pod_uid, reason });
+    let Some(session) = session_of(object) else {
+        return;
+    };
+    let mut evictions = backend.evictions.lock();
+    if let Some(reason) = pod.eviction {
+        let seen = SeenEviction {
+            pod_uid: pod.uid.clone(),
+            reason,
+            exit: None,
+        };
+        evictions.insert(session.clone(), seen);
+    }
+    if let Some(seen) = evictions.get_mut(&session).filter(|seen| seen.pod_uid == pod.uid)
+        && let ContainerStatus::Exited(exit) = pod.container
+    {
+        seen.exit = Some(exit);
     }
 }
 

@@ -7,6 +7,7 @@ use kube::api::DynamicObject;
 use regent_runtime::{Exit, Observed, ObservedState, Scheduling};
 use regent_types::SessionName;
 
+use crate::backend::SeenEviction;
 use crate::names::label;
 use crate::pods::{ContainerStatus, PodStatus};
 use crate::record::{ExitRecord, SessionPhase, SessionRecord};
@@ -17,7 +18,7 @@ pub(crate) struct Workload {
     /// Pods of the session in all starts.
     pub(crate) pods: Vec<PodStatus>,
     /// Reason for the eviction of the recorded pod, if this process has seen it. Kubernetes deletes it with the pod.
-    pub(crate) seen_eviction: Option<String>,
+    pub(crate) seen_eviction: Option<SeenEviction>,
 }
 
 /// Groups ConfigMaps and pods by session. Skips ConfigMaps that cannot be parsed.
@@ -90,8 +91,8 @@ impl Workload {
 
         let pod = self.current_pod();
         let eviction = pod.and_then(|pod| pod.eviction.as_ref());
-        if let Some(reason) = self.seen_eviction.as_ref().or(eviction) {
-            return Some(ExitRecord::new(Exit::Evicted, reason));
+        if let Some(reason) = self.seen_eviction.as_ref().map(|seen| &seen.reason).or(eviction) {
+            return self.exit_after_eviction(reason);
         }
         // The exit code in a deleted pod may be the answer to SIGTERM, or a result from before.
         let Some(pod) = pod.filter(|pod| !pod.is_being_deleted) else {
@@ -104,6 +105,23 @@ impl Workload {
             | ContainerStatus::Creating
             | ContainerStatus::Blocked(_) => None,
         }
+    }
+
+    /// A session that runs once gets its grace period, and the exit code with which it ends in that time.
+    fn exit_after_eviction(&self, reason: &str) -> Option<ExitRecord> {
+        let evicted = ExitRecord::new(Exit::Evicted, reason);
+        if !self.record.notes.runs_once {
+            return Some(evicted);
+        }
+        let own = match self.current_pod().map(|pod| (pod, &pod.container)) {
+            Some((pod, ContainerStatus::Ready | ContainerStatus::NotReady)) if !pod.is_unreachable => {
+                return None;
+            }
+            Some((_, ContainerStatus::Exited(exit))) => Some(exit),
+            Some(_) | None => self.seen_eviction.as_ref().and_then(|seen| seen.exit.as_ref()),
+        };
+        let with_code = own.filter(|own| matches!(own.exit, Exit::Code(_)));
+        Some(with_code.cloned().unwrap_or(evicted))
     }
 
     /// Returns whether the pod should run, but is gone or is being deleted. If the record was read before the pods, or after them, a

@@ -83,6 +83,7 @@ async fn lifeline(data: &str, session: &str, script: &str) -> anyhow::Result<Exi
         },
         exclusive: None,
         is_automatic_restart: false,
+        runs_once: false,
         disk: None,
         port: None,
         network: regent_types::template::Network::Public,

@@ -85,7 +85,7 @@ pub(crate) struct Engine {
     is_probed: AtomicBool,
     pub(crate) trash: Trash,
     /// Persistent home folders may be on another file system than the other data.
-    homes_trash: Trash,
+    pub(crate) homes_trash: Trash,
     fence: Fence,
     pub(crate) cluster: OnceLock<ClusterId>,
     pub(crate) boot: String,

@@ -430,6 +430,11 @@ impl Runtime for ProcessRuntime {
         })
     }
 
+    fn is_deleting_files(&self) -> bool {
+        let engine = &self.state.engine;
+        engine.trash.is_being_emptied() || engine.homes_trash.is_being_emptied()
+    }
+
     fn disk_space(&self) -> BoxFuture<'_, Vec<DiskSpace>> {
         let layout = &self.state.engine.layout;
         Box::pin(disk::space_of(vec![

@@ -8,6 +8,8 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{self, SyncSender};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -22,6 +24,8 @@ pub(crate) struct Trash {
     path: PathBuf,
     /// Wakes the thread that empties the trash.
     filled: SyncSender<()>,
+    /// Number of discarded folders that the thread has not tried to delete yet.
+    pending: Arc<AtomicUsize>,
 }
 
 impl Trash {
@@ -30,14 +34,26 @@ impl Trash {
         private_folder(&path)?;
         let (filled, wakeups) = mpsc::sync_channel(1);
         let folder = path.clone();
+        let pending = Arc::new(AtomicUsize::new(0));
+        let remaining = pending.clone();
         std::thread::Builder::new().name("trash".to_owned()).spawn(move || {
             for () in std::iter::once(()).chain(wakeups) {
+                let covered = remaining.load(Ordering::SeqCst);
                 if let Err(error) = delete_all(&folder, &regent) {
                     tracing::warn!(folder = %folder.display(), %error, "failed to delete files of a session; retrying later");
                 }
+                remaining.fetch_sub(covered, Ordering::SeqCst);
             }
         })?;
-        Ok(Self { path, filled })
+        Ok(Self {
+            path,
+            filled,
+            pending,
+        })
+    }
+
+    pub(crate) fn is_being_emptied(&self) -> bool {
+        self.pending.load(Ordering::SeqCst) > 0
     }
 
     /// Removes a file or folder from its place. Succeeds if it does not exist.
@@ -59,6 +75,7 @@ impl Trash {
             path,
             self.path.join(format!("{}-{}", now.as_secs(), metadata.ino())),
         )?;
+        self.pending.fetch_add(1, Ordering::SeqCst);
         // If the channel is full, the thread will look again anyway.
         let _ = self.filled.try_send(());
         Ok(())

@@ -302,6 +302,11 @@ pub trait Runtime: Send + Sync + 'static {
         Box::pin(async { Err(disk::failed(std::io::ErrorKind::Unsupported.into())) })
     }
 
+    /// Returns true while the files of removed sessions or homes are deleted in the background, so that their space is about to return.
+    fn is_deleting_files(&self) -> bool {
+        false
+    }
+
     /// Returns the space of the file systems that sessions fill, as far as this process can see them. Must be cheap.
     fn disk_space(&self) -> BoxFuture<'_, Vec<DiskSpace>> {
         Box::pin(async { Vec::new() })

@@ -121,6 +121,8 @@ pub enum RuntimeEvent {
         /// Completed part in percent, if known.
         percent: Option<u32>,
     },
+    /// A start waits, because a limit of the backend leaves no room for its home.
+    HomesAtLimit,
     /// Events were dropped because the receiver was too slow. Call [`Runtime::list`](crate::Runtime::list) for the current state.
     Lagged,
     /// The engine restarted, and sessions may have ended with it. They count as missing, not as exited: the

@@ -106,6 +106,9 @@ pub struct StartNotes {
     /// True if its home outlives it.
     #[serde(default)]
     pub has_persistent_home: bool,
+    /// See [`StartSpec::runs_once`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub runs_once: bool,
     /// See [`StartSpec::disk`].
     #[serde(default)]
     pub disk: Option<DiskLimit>,
@@ -263,6 +266,9 @@ pub struct StartSpec {
     pub memory_bytes: Option<u64>,
     /// True if the restart policy has caused this start, and not a person.
     pub is_automatic_restart: bool,
+    /// True if the session is not started again. Its own exit then counts, even if a shutdown or an eviction has caused it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub runs_once: bool,
     /// Limit of disk space, which the agent enforces. `None` is unlimited.
     #[serde(default)]
     pub disk: Option<DiskLimit>,
@@ -359,6 +365,7 @@ impl StartSpec {
             folders: folders.collect(),
             memory_bytes: payload.memory.map(|memory| memory.0).filter(|&bytes| bytes > 0),
             is_automatic_restart: payload.automatic_restart,
+            runs_once: payload.runs_once,
             disk: payload.disk.map(|disk| DiskLimit {
                 bytes: disk.0,
                 tolerated: (payload.create_home || payload.automatic_restart).then_some(0),
@@ -425,6 +432,7 @@ impl StartSpec {
             has_port: ManifestPort::find(ports, None).is_some() && self.serves_main_port(),
             port_programs: ports.iter().flat_map(|port| port.requires.clone()).collect(),
             has_persistent_home: self.home.is_persistent,
+            runs_once: self.runs_once,
             disk: self.disk,
             folders: self.folders.clone(),
         }

@@ -156,6 +156,7 @@ fn routes() -> OpenApiRouter<AppState> {
         .routes(routes!(cluster::transfer))
         .routes(routes!(backup::recovery_key))
         .routes(routes!(cluster::unfreeze))
+        .routes(routes!(cluster::confirm_accounts))
         .routes(routes!(cluster::give_up_store))
         .routes(routes!(history::get))
         .routes(routes!(backup::get))

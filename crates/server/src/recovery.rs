@@ -10,7 +10,7 @@ pub use regent_raft::offline::{
 };
 pub use regent_raft::{Backup, SnapshotError};
 pub use regent_state::record::RecoveryKey;
-pub use regent_state::{Summary, revision_at};
+pub use regent_state::{KeptTokens, Summary, revision_at};
 use regent_types::TokenId;
 
 use crate::ids;

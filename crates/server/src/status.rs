@@ -47,6 +47,10 @@ pub(crate) fn check(app: &AppState, state: &State) {
     found.extend(tolerance::crowded_machine(app));
     found.extend(keys::find(state));
     found.extend(saves::find(app, state));
+    if state.awaits_confirmation() {
+        let message = "this cluster was restored from a backup, and refuses all logins until an admin has confirmed its accounts";
+        found.push(Finding::of_cluster(ProblemCode::AccountsUnconfirmed, message).shown_to(Readers::All));
+    }
     // A frozen cluster refuses all agents, which explains their problems and those of sessions.
     if let Some(until) = state.leases_frozen(now).map(Time) {
         let message = format!(

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use regent_types::level::Since;
 use regent_types::{
     AgentId, CommandId, Epoch, FencingToken, LeaseName, NodeId, Principal, ReplicaName, Revision, TokenId,
     UserName,
@@ -20,8 +21,8 @@ use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{self, Permission};
 use crate::record::Disk;
 use crate::record::{
-    Agent, Audience, Capabilities, Capacity, Connection, HomeState, Labels, Lease, RenewedBy, Scheduling,
-    SessionState, SetByOperator, Subject, Usage, WaiterLocation,
+    Agent, Audience, Capabilities, Capacity, Connection, FolderIds, HomeState, Labels, Lease, RenewedBy,
+    Scheduling, SessionState, SetByOperator, Subject, Usage, WaiterLocation,
 };
 use crate::sessions::exclusive::PreviousAgent;
 use crate::sessions::loss_policy::may_be_restored;
@@ -56,6 +57,9 @@ pub struct RegisterAgent {
     /// JSON text.
     pub metadata: String,
     pub capabilities: Capabilities,
+    /// Ends the reservation of the agent. Empty lists do not.
+    #[serde(with = "Since::<3>")]
+    pub allows_all: bool,
 }
 
 /// Arguments of [`Operation::AgentConnected`](crate::Operation::AgentConnected).
@@ -93,6 +97,15 @@ pub struct AgentConnected {
     pub sessions: Option<Vec<ReportedSession>>,
     /// Prefix for the ids of the commands that reconciliation creates: `{seed}-{n}`.
     pub command_seed: CommandId,
+}
+
+/// Arguments of [`Operation::AgentFolders`](crate::Operation::AgentFolders).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types say everything")]
+pub struct AgentFolders {
+    pub agent: AgentId,
+    pub epoch: Epoch,
+    pub ids: FolderIds,
 }
 
 /// Registers an agent or updates its properties. The agent cannot change what an operator has set, because it could
@@ -147,10 +160,13 @@ pub(crate) fn register(txn: &mut Txn<'_>, op: &RegisterAgent) -> Applied {
 /// Returns the users and groups that an agent is reserved for after a registration.
 fn allowed_after(txn: &Txn<'_>, op: &RegisterAgent) -> Result<Option<Arc<Audience>>, Rejection> {
     let old = txn.state().agent(&op.id).and_then(|agent| agent.allowed.clone());
-    if op.allowed_users.is_none() && op.allowed_groups.is_none() {
+    if op.allowed_users.is_none() && op.allowed_groups.is_none() && !op.allows_all {
         return Ok(old);
     }
     txn.authorize(Permission::PinAgentProperties)?;
+    if op.allows_all {
+        return Ok(None);
+    }
     let mut allowed = old.as_deref().cloned().unwrap_or_default();
     if let Some(users) = &op.allowed_users {
         allowed.users = Audience::new(users.clone(), [])
@@ -161,7 +177,7 @@ fn allowed_after(txn: &Txn<'_>, op: &RegisterAgent) -> Result<Option<Arc<Audienc
         allowed.groups = groups.iter().cloned().collect();
     }
     allowed.check("allowedUsers", "allowedGroups")?;
-    Ok(allowed.non_empty().map(Arc::new))
+    Ok(Some(Arc::new(allowed)))
 }
 
 /// Returns the senders of an agent after a registration.
@@ -213,6 +229,7 @@ fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
         disk: None,
         missing: None,
         is_shutting_down: false,
+        folder_ids: FolderIds::new(),
     }
 }
 
@@ -740,6 +757,18 @@ pub(crate) fn disk(txn: &mut Txn<'_>, id: &AgentId, epoch: Epoch, disk: Disk) ->
     let mut agent = find_led_by(txn, id, epoch)?;
     agent.disk = Some(disk);
     txn.put_without_event(agent);
+    Ok(Outcome::Done)
+}
+
+/// Records the ids of the shared folders of an agent.
+pub(crate) fn folders(txn: &mut Txn<'_>, op: &AgentFolders) -> Applied {
+    let mut agent = find_led_by(txn, &op.agent, op.epoch)?;
+    agent.folder_ids.clone_from(&op.ids);
+    txn.put_with_reason(
+        EventKind::AgentUpdated,
+        agent,
+        "it has read the ids of its shared folders",
+    );
     Ok(Outcome::Done)
 }
 

@@ -185,6 +185,39 @@ pub(crate) fn unfreeze(txn: &mut Txn<'_>) -> Applied {
     Ok(Outcome::Done)
 }
 
+/// Lets users log in again after a restore from a backup.
+pub(crate) fn confirm_accounts(txn: &mut Txn<'_>) -> Applied {
+    txn.authorize(Permission::ConfirmAccounts)?;
+    if let Some(restored) = txn.state().restored().filter(|one| one.awaits_confirmation) {
+        let restored = Restored {
+            awaits_confirmation: false,
+            ..Restored::clone(restored)
+        };
+        txn.put(EventKind::ClusterAccountsConfirmed, restored);
+    }
+    Ok(Outcome::Done)
+}
+
+impl State {
+    /// Returns true if the cluster was restored from a backup, and no admin has confirmed its accounts yet.
+    pub fn awaits_confirmation(&self) -> bool {
+        self.restored()
+            .is_some_and(|restored| restored.awaits_confirmation)
+    }
+
+    /// Rejects a login with a password or through an identity provider while the accounts may be outdated.
+    pub(crate) fn require_confirmed_accounts(&self) -> Result<(), Rejection> {
+        if self.awaits_confirmation() {
+            return Err(Rejection::Forbidden(
+                "the cluster was restored from a backup; logins work again once an admin has run \
+                 `regent cluster confirm-accounts`"
+                    .to_owned(),
+            ));
+        }
+        Ok(())
+    }
+}
+
 /// Corrects cluster time by setting its offset. Cluster time is log time plus this offset.
 pub(crate) fn correct_time(txn: &mut Txn<'_>, offset_ms: i64) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;

@@ -4,7 +4,7 @@
 //!
 //! 1. A session never starts with other files than those that the log names. A start carries the id of its home, and may
 //!    create it only until an agent has confirmed that once ([`Files`]).
-//! 2. Files are deleted only on request, or after a time that their owner can see.
+//! 2. Files are deleted only on request, or after a time that their owner can see. Only `discarded` homes can go earlier.
 //! 3. Nothing passes from one session to another by way of a name. Agents know homes by ids, which are never reused.
 //!
 //! `claim` gives homes to sessions and takes them back, and `saves` keeps copies of each. `trash` lets owners undo a
@@ -33,6 +33,7 @@ use crate::store::tables::{EventKind, RecordKind};
 use crate::txn::Txn;
 
 pub(crate) mod claim;
+pub(crate) mod discarded;
 pub(crate) mod record;
 pub(crate) mod saves;
 pub(crate) mod trash;
@@ -161,17 +162,11 @@ impl State {
             return None;
         }
         let saves = self.saves_of(home)?;
-        if !self.may_have_had(agent, &saves) {
+        if !saves.was_written_by(agent) {
             return None;
         }
         let is_unknown = saves.agents().all(|known| known != agent);
         is_unknown.then_some(saves)
-    }
-
-    /// Returns true if a home may have been on this agent. Only such an agent can add a rescued snapshot to the home.
-    fn may_have_had(&self, agent: &AgentId, saves: &Saves) -> bool {
-        // The cluster from before a restore may have moved the home anywhere.
-        saves.history.former_writers.contains(agent) || self.predates_restore(saves.id)
     }
 
     /// Returns true if the cluster was restored from a backup, and a former cluster may have issued this id.
@@ -245,6 +240,7 @@ pub(crate) fn assign(
         lock_id: template.lock_id(),
         lost_owner: None,
         assignment: txn.revision(),
+        template_id: template.id,
         ..home
     };
     let home = txn.put_with_reason(EventKind::HomeAssigned, home, &reason);
@@ -287,6 +283,7 @@ fn find_unused(
     txn.authorize(permission(home))?;
     txn.state().require_recovered(home)?;
     require_unused(txn.state(), home)?;
+    discarded::require_measured(txn.state(), home)?;
     Ok(Home::clone(home))
 }
 
@@ -332,6 +329,7 @@ pub(crate) fn report(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, homes: &[
             former_name: None,
             lost_owner: None,
             assignment: Revision(0),
+            template_id: Revision(0),
         };
         put(txn, home);
     }
@@ -359,6 +357,15 @@ pub(crate) fn measured(txn: &mut Txn<'_>, agent: &AgentId, epoch: Epoch, id: Hom
     let mut home = Home::clone(home);
     home.bytes = Some(bytes);
     Ok(put(txn, home).into())
+}
+
+/// Ends the retention of a home. One that a session has left behind goes to the trash.
+pub(crate) fn expire(txn: &mut Txn<'_>, home: Home) {
+    if home.is_trashed() || home.user_id.is_none() {
+        remove(txn, home);
+    } else {
+        discarded::add(txn, home);
+    }
 }
 
 /// Deletes a home, at once or as soon as an agent can.
@@ -404,7 +411,13 @@ pub(crate) fn removed_by(txn: &mut Txn<'_>, id: HomeId, agent: &AgentId) {
         return;
     };
     let had_current_files = home.storage.is_some() || home.files.agent() == Some(agent);
-    if had_current_files {
+    if !had_current_files {
+        return;
+    }
+    if home.is_discarded() {
+        remove_saves(txn, &Home::clone(home));
+        txn.remove::<Home>(EventKind::HomeDeleted, &id, "it was empty");
+    } else {
         finish_deletion(txn, id);
     }
 }
@@ -497,6 +510,10 @@ pub(crate) fn orphan(txn: &mut Txn<'_>, user: &User) {
     homes.retain(|home| home.state != HomeState::Deleting);
     for mut home in homes {
         home.disown();
+        if home.is_discarded() {
+            put(txn, home);
+            continue;
+        }
         let state = expiring(txn, ORPHAN_RETENTION_MS);
         release_name(txn, home, state);
     }
@@ -612,12 +629,9 @@ fn check_persistent_limits(state: &State, user: &User) -> Result<(), Rejection> 
 
 /// Rejects one more home that a session leaves behind if the cluster or the user is at the limit.
 fn check_leftover_limits(state: &State, user: &User) -> Result<(), Rejection> {
-    check_limits(
-        state,
-        user,
-        state.homes_of_user(user.id).count(),
-        MAX_SESSIONS_EACH,
-    )
+    let homes = state.homes_of_user(user.id);
+    let counted = homes.filter(|home| !home.is_discarded()).count();
+    check_limits(state, user, counted, MAX_SESSIONS_EACH)
 }
 
 fn check_limits(state: &State, user: &User, counted: usize, max: usize) -> Result<(), Rejection> {

@@ -8,8 +8,8 @@ pub use regent_types::level::FIRST_LEVEL;
 
 use crate::faults;
 
-/// Highest feature level that this version implements. Level 2 has added secrets.
-pub(crate) const LATEST_LEVEL: u32 = 2;
+/// Highest feature level that this version implements.
+pub(crate) const LATEST_LEVEL: u32 = 3;
 
 /// The cluster's feature level is higher than this program supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -103,7 +103,9 @@ pub use operation::{Operation, Request};
 pub use outcome::{Applied, Outcome, Rejection, decode_applied, encode_applied};
 pub use policy::Permission;
 pub use prune::{IDEMPOTENCY_RETENTION_MS, MAX_PRUNED};
-pub use restore::{LEASE_FREEZE_MS, MAX_LINEAGE, RestoreError, RestorePlan, Summary, revision_at};
+pub use restore::{
+    KeptTokens, LEASE_FREEZE_MS, MAX_LINEAGE, RestoreError, RestorePlan, Summary, revision_at,
+};
 pub use secrets::SecretVariable;
 pub use sessions::find::SessionFilter;
 pub use sessions::placement::drift::{Gaps, Stranded};

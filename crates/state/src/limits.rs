@@ -265,8 +265,14 @@ pub const DAILY_SAVES: usize = 7;
 pub const UNDO_SNAPSHOTS: usize = 10;
 /// Maximum number of rescued snapshots per home. Further copies stay on their machines.
 pub const MAX_RESCUED_SNAPSHOTS: usize = 16;
-/// Retention of a deleted persistent home.
+/// Retention of a deleted home.
 pub const TRASH_RETENTION_MS: u64 = 7 * DAY_MS;
+/// Maximum number of temporary homes in the trash. Beyond it, the oldest one is erased.
+pub const MAX_DISCARDED: usize = 100_000;
+/// The same for each user, whatever her role is.
+pub const MAX_DISCARDED_EACH: usize = MAX_SESSIONS_EACH;
+/// Maximum number of such homes that one operation erases for a disk, which bounds its change set.
+pub const MAX_ERASED_AT_ONCE: usize = 64;
 /// Retention of the rescued files of a temporary home.
 pub const RESCUE_RETENTION_MS: u64 = 7 * DAY_MS;
 /// Maximum number of old copies that are remembered per home. Lost machines never confirm a deletion.

@@ -32,11 +32,12 @@ use crate::{
 };
 
 pub use crate::agents::copies::RefuseCopy;
-pub use crate::agents::{AgentConnected, RegisterAgent};
+pub use crate::agents::{AgentConnected, AgentFolders, RegisterAgent};
 pub use crate::cluster::browser_access::FinishOrder;
 pub use crate::cluster::{AuditedRequest, InitCluster};
 pub use crate::commands::delivery::{CommandReport, OutcomeDetails};
 pub use crate::commands::requests::CreateCommand;
+pub use crate::homes::discarded::FreeDisk;
 pub use crate::homes::saves::reports::{JobResult, ReportJob};
 pub use crate::homes::saves::requests::SaveRequest;
 pub use crate::homes::saves::stores::mirrors::{MirrorResult, ReportMirror, Upload};
@@ -58,6 +59,7 @@ pub use crate::sessions::update::UpdateSession;
 pub use crate::templates::PutTemplate;
 pub use crate::tokens::CreateToken;
 pub use crate::users::CreateUser;
+pub use crate::users::quota_change::ChangeQuota;
 
 /// An operation and its caller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -495,6 +497,18 @@ pub enum Operation {
     /// Deletes a secret.
     #[serde(serialize_with = "Since::<2>::variant")]
     DeleteSecret(SecretKey),
+    /// Erases temporary homes in the trash, because their agent needs this many bytes.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    FreeDisk(FreeDisk),
+    /// Lets users log in again after a restore.
+    #[serde(serialize_with = "Since::<3>::unit_variant")]
+    ConfirmAccounts,
+    /// Records the ids of an agent's shared folders.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    AgentFolders(AgentFolders),
+    /// Changes some limits of a user's quota, or of the default quota.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    ChangeQuota(ChangeQuota),
 }
 
 impl Operation {
@@ -692,6 +706,10 @@ impl Operation {
             Self::RevokeLease { name, reason } => leases::revoke(txn, name, reason),
             Self::ForceReleaseLease { name, reason } => leases::force_release(txn, name, reason),
             Self::Unfreeze => cluster::unfreeze(txn),
+            Self::ConfirmAccounts => cluster::confirm_accounts(txn),
+            Self::AgentFolders(op) => agents::folders(txn, op),
+            Self::ChangeQuota(op) => users::quota_change::apply(txn, op),
+            Self::FreeDisk(op) => homes::discarded::free_disk(txn, op),
             Self::Prune => prune::prune(txn),
             Self::Campaign(op) => leases::queue::campaign(txn, op),
             Self::Withdraw { name, candidate, at } => leases::queue::withdraw(txn, name, candidate, *at),

@@ -122,6 +122,7 @@ pub enum Permission<'a> {
     ReadRecoveryKey,
     ManageCluster,
     Unfreeze,
+    ConfirmAccounts,
 }
 
 /// Returns true if the caller has the permission.
@@ -158,7 +159,11 @@ pub(crate) fn exclusion(state: &State, session: &Session, agent: Option<&AgentId
     let Some(owner) = state.owner_of(session) else {
         return Some(format!("user {name} was deleted"));
     };
-    let may_use_template = match state.template(template) {
+    // A later template of the same name gives no access to a restricted session.
+    let own_template = state
+        .template(template)
+        .filter(|template| !session.options.is_restricted || template.id == session.options.template_id);
+    let may_use_template = match own_template {
         Some(template) => owner_may(
             state,
             &Principal::User(name.clone()),
@@ -169,10 +174,7 @@ pub(crate) fn exclusion(state: &State, session: &Session, agent: Option<&AgentId
     if !may_use_template {
         return Some(format!("user {name} may no longer use template {template}"));
     }
-    if let Some(right) = state
-        .template(template)
-        .and_then(|template| lost_right(owner, session, template))
-    {
+    if let Some(right) = own_template.and_then(|template| lost_right(owner, session, template)) {
         return Some(format!(
             "user {name} may no longer {right}; an update of the session continues without that"
         ));
@@ -413,7 +415,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
             {
                 return Err(Denial::Other(why));
             }
-            let template = state.template(&home.template);
+            let template = state.template_of_home(home);
             let is_open = |template: &Template| {
                 !template.settings.forbids_exec && decide(state, who, role, P::UseTemplate(template)).is_ok()
             };
@@ -568,5 +570,6 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::ReadRecoveryKey => admin(false, "read the recovery key"),
         P::ManageCluster => admin(false, "manage the settings and keys of the cluster"),
         P::Unfreeze => admin(false, "end the wait after a restore"),
+        P::ConfirmAccounts => admin(false, "confirm the accounts after a restore"),
     }
 }

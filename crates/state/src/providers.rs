@@ -134,6 +134,7 @@ fn sign_out(txn: &mut Txn<'_>, mut user: User, reason: &str) {
 /// Creates or updates the user of an account, and returns a new login token.
 pub(crate) fn sign_in(txn: &mut Txn<'_>, op: &SignIn) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
+    txn.state().require_confirmed_accounts()?;
     let user = op.verified.user(txn.state())?;
     // The rest of the table stays free for agents and local users.
     check_limit(txn.state().tokens().len(), MAX_TOKENS / 2, "API tokens")?;

@@ -82,7 +82,7 @@ pub(crate) fn prune(txn: &mut Txn<'_>) -> Applied {
             Expired::Session(name) => expire(txn, &name),
             Expired::Home(id) => {
                 let home = Home::clone(txn.state().require(&id)?);
-                homes::remove(txn, home);
+                homes::expire(txn, home);
             }
             Expired::IdempotencyKey(key) => txn.delete_recorded(key),
             Expired::Token(id) => tokens::revoke(txn, &id, "its token has expired"),

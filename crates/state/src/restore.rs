@@ -13,6 +13,8 @@
 //! - Homes keep their ids, and their retention begins again. They wait until all stores were read.
 //! - API tokens are revoked unless the operator keeps them. Otherwise tokens that were revoked after the backup would
 //!   be valid again.
+//! - A backup also brings back users, passwords and roles that were withdrawn since. So nobody logs in until an admin has confirmed
+//!   the accounts.
 //!
 //! The changes are evaluated and installed like those of an operation. But there is no log
 //! entry: the new cluster starts from a snapshot of the result.
@@ -69,14 +71,27 @@ pub struct RestorePlan {
     pub at: u64,
     /// All new revisions are higher than this one. Needed only after a restore with a clock that was ahead.
     pub above: Revision,
-    /// Keep API tokens valid.
-    pub keep_tokens: bool,
+    /// API tokens that stay valid.
+    pub kept_tokens: KeptTokens,
+    /// True for a backup, whose accounts may be outdated. False for the state of surviving nodes.
+    pub is_backup: bool,
     /// Grant leases immediately. Safe only if all clients of the old cluster are dead.
     pub old_cluster_is_dead: bool,
     /// Id and SHA-256 of a new admin token.
     pub admin_token: Option<(TokenId, [u8; 32])>,
     /// Recovery key that the operator has passed. Used if the state is from before the first store, or before a rotation.
     pub recovery_key: Option<RecoveryKey>,
+}
+
+/// API tokens that stay valid in a restored cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeptTokens {
+    /// All tokens are revoked.
+    None,
+    /// Agents can connect again, and all users need new tokens.
+    OfAgents,
+    /// The tokens of agents and users.
+    All,
 }
 
 /// Reason why a state cannot be restored.
@@ -95,7 +110,7 @@ pub enum RestoreError {
     },
     /// The new cluster would have no valid credentials.
     #[error(
-        "the new cluster would have no valid credentials: all API tokens are revoked and no admin has a password; \
+        "the new cluster would have no valid credentials: all API tokens are revoked and no admin can log in; \
          create a new token with --bootstrap-token-file, or keep the old ones with --keep-tokens"
     )]
     LockedOut,
@@ -149,8 +164,11 @@ impl State {
         };
 
         // With a keyring, the new node creates a token for the root user of its machine.
-        let has_token = plan.keep_tokens || admin.is_some() || self.keyring().is_some();
-        if !has_token && !admins(self).any(|user| user.password_hash.is_some()) {
+        let has_token = plan.kept_tokens == KeptTokens::All || admin.is_some() || self.keyring().is_some();
+        let can_log_in = !plan.is_backup
+            && !self.awaits_confirmation()
+            && admins(self).any(|user| user.password_hash.is_some());
+        if !has_token && !can_log_in {
             return Err(RestoreError::LockedOut);
         }
 
@@ -250,6 +268,7 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
         awaited_stores,
         finished_stores: BTreeSet::new(),
         deleted_homes: BTreeSet::new(),
+        awaits_confirmation: plan.is_backup || txn.state().awaits_confirmation(),
     };
     txn.put(EventKind::ClusterRestored, restored);
     // A node that is recovered in place still shares its machine with the agent of that name.
@@ -362,8 +381,10 @@ fn replace_tokens(txn: &mut Txn<'_>, plan: &RestorePlan, admin: Option<UserName>
         .state()
         .tokens()
         .values()
-        .filter(|token| {
-            !plan.keep_tokens || token.root_of.is_some() || matches!(token.subject, Subject::Join(_))
+        .filter(|token| match token.subject {
+            Subject::Agent(_) => plan.kept_tokens == KeptTokens::None,
+            Subject::User(_) => plan.kept_tokens != KeptTokens::All || token.root_of.is_some(),
+            Subject::Join(_) => true,
         })
         .map(|token| token.id.clone())
         .collect();

@@ -127,11 +127,6 @@ pub(crate) fn missing(state: &State, session: &Session) -> Option<String> {
     variables.find_map(|variable| variable.secret.err())
 }
 
-/// Rejects a request for a start that [`missing`] would end.
-pub(crate) fn require_all(state: &State, session: &Session) -> Result<(), Rejection> {
-    missing(state, session).map_or(Ok(()), |why| Err(Rejection::WrongState(why)))
-}
-
 /// Returns true if a start now would give a session the same values as its last one.
 pub(crate) fn are_unchanged(state: &State, session: &Session) -> bool {
     let mut variables = state.secret_variables(session);
@@ -176,7 +171,7 @@ impl State {
         of_template.chain(of_owner)
     }
 
-    /// Returns why the next start of a live session would fail for a secret. A crash or a move would then end the session.
+    /// Returns why the next start of a live session would fail for a secret. A crash would then end the session.
     pub fn lacking_secret(&self, session: &Session) -> Option<String> {
         if session.state.is_ending() {
             return None;

@@ -8,6 +8,7 @@
 //! Invariant: a transitional session either has the open command that it waits for, or waits for capacity, its files or a backoff.
 
 pub(crate) mod access;
+mod admission;
 pub(crate) mod commands;
 pub(crate) mod create;
 mod eviction;

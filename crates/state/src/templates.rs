@@ -14,6 +14,7 @@ use crate::txn::Txn;
 use crate::{homes, secrets};
 
 pub(crate) mod builtin;
+mod opening;
 pub(crate) mod record;
 
 /// Arguments of [`Operation::PutTemplate`](crate::Operation::PutTemplate).
@@ -56,6 +57,14 @@ impl PutTemplate {
             let old = old.and_then(|old| old.settings.allowed.as_ref());
             settings.allowed = Some(allowed.with_ids(state, old));
         }
+        if let Some(old) = old {
+            opening::require_explicit(old, &settings, &self.manifest)?;
+        }
+        let id = match old {
+            Some(old) => old.id,
+            None if state.feature_level() >= 3 => state.revision(),
+            None => Revision(0),
+        };
         let new_lock = settings.forbids_exec.then(|| state.revision());
         let first_lock = old.and_then(|old| old.first_lock).or(new_lock);
         if old.is_none() {
@@ -81,6 +90,7 @@ impl PutTemplate {
             version: Revision(0),
             settings,
             first_lock,
+            id,
         })
     }
 }

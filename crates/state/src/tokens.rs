@@ -277,7 +277,9 @@ fn may_create(txn: &Txn<'_>, op: &CreateToken) -> Result<(), Rejection> {
         };
         // The password may have changed since the node checked it.
         return match txn.state().user(name) {
-            Some(user) if user.password_hash.as_ref() == Some(checked) => Ok(()),
+            Some(user) if user.password_hash.as_ref() == Some(checked) => {
+                txn.state().require_confirmed_accounts()
+            }
             _ => Err(Rejection::Unauthenticated),
         };
     }

@@ -18,6 +18,7 @@ use crate::txn::Txn;
 use crate::{commands, leases, secrets, sessions, tokens};
 
 mod audience;
+pub(crate) mod quota_change;
 pub(crate) mod record;
 
 /// Arguments of [`Operation::CreateUser`](crate::Operation::CreateUser).

@@ -198,13 +198,16 @@ pub struct RegisterAgent {
     /// Names of the shared folders that the agent offers, up to 128.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub folders: Vec<String>,
-    /// Users that may have sessions on the agent, up to 128. Only operators can set them [default: unchanged]. Without
-    /// users and groups, it runs the sessions of all.
+    /// Users that may have sessions on the agent, up to 128. Only operators can set them [default: unchanged, and at
+    /// first all]. With empty lists, it runs the sessions of nobody.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allowed_users: Option<Vec<UserName>>,
     /// Like `allowedUsers`, for the members of up to 128 groups.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allowed_groups: Option<Vec<String>>,
+    /// Ends a reservation, so that the agent runs the sessions of all users.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_all: bool,
     /// Users and groups that may send custom actions to the agent. Only operators can set them [default: unchanged, and at first nobody].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub senders: Option<Senders>,
@@ -228,6 +231,7 @@ impl RegisterAgent {
             folders: Vec::new(),
             allowed_users: None,
             allowed_groups: None,
+            allow_all: false,
             senders: None,
             metadata: serde_json::Value::Null,
             capabilities: None,
@@ -297,7 +301,10 @@ pub struct Agent {
     /// Equipment that other agents with its isolation have. Only in `GET /agents/{id}`, once it has looked for its programs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lacks: Option<Equipment>,
-    /// Users that may have sessions on it. Without users and groups, it runs the sessions of all.
+    /// `true` if it runs only the sessions of `allowedUsers` and `allowedGroups`.
+    #[serde(default)]
+    pub reserved: bool,
+    /// Users that may have sessions on it.
     #[serde(default)]
     pub allowed_users: Vec<UserName>,
     /// Groups that may have sessions on it.

@@ -19,7 +19,7 @@ use crate::{ClusterId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, Sess
 
 pub use crate::home::HomeReport;
 pub use command::{
-    CommandFrame, Exclusive, RemoveHome, SessionTarget, StartSession, StopSession, WakeSession,
+    CommandFrame, Exclusive, HOME_BYTES, RemoveHome, SessionTarget, StartSession, StopSession, WakeSession,
 };
 pub use parse::{Envelope, FrameError};
 pub use report::{Ack, Complete, DiskReport, Exit, FailedFrame, HomeSize, Homes, Progress, SessionReport};
@@ -218,6 +218,13 @@ pub struct Heartbeat {
     /// `true` if the problem is only that little disk space is left. Sessions whose files are there can then start.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub low_on_disk: bool,
+    /// Bytes that the agent needs soon, or 0. The cluster erases the oldest temporary homes in its trash for them. Present only with
+    /// a new measurement of `disk`, and not while deleted files are still being removed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bytes_wanted: Option<u64>,
+    /// Ids of its shared folders, by name. Folders with different ids have different files. Absent until it has read them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub folder_ids: Option<std::collections::BTreeMap<String, String>>,
     /// `true` if its machine is shutting down. Its sessions then wait ten minutes for it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shutting_down: bool,

@@ -96,6 +96,9 @@ pub struct Size {
     /// Groups that may use the size, besides operators [default: all users of the template].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allowed_groups: Vec<String>,
+    /// Opens a reserved size to all users.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_all: bool,
 }
 
 /// A shared folder that a template mounts. Regent does not save it.

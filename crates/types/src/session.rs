@@ -228,15 +228,16 @@ pub struct CreateSession {
     /// CPU, memory, GPUs and disk space.
     #[serde(default)]
     pub resources: Resources,
-    /// Use the persistent home with the name of the template [default: from the template, or `false`]. Otherwise the home is
-    /// temporary, and is deleted with the session.
+    /// Use the persistent home with the name of the template [default: from the template]. Otherwise the home is
+    /// temporary, and goes to the trash with the session. With `false`, it is erased instead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub persistent_home: Option<bool>,
     /// Persistent home to use. It is created if the owner has none of this name. Answers 409 `home_in_use` if another session
     /// uses it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub home: Option<HomeName>,
-    /// Exits after which the program starts again [default: from the template, or `never`].
+    /// Exits after which the program starts again [default: from the template, or none]. With `never`, a reboot or an eviction does
+    /// not start it again either.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restart: Option<RestartPolicy>,
     /// Behavior if the machine of the session is lost [default: from the template, or `wait`].
@@ -498,7 +499,10 @@ pub struct Session {
     /// Exits after which the program starts again.
     #[serde(default, deserialize_with = "lenient::or_unknown")]
     pub restart: RestartPolicy,
-    /// Number of restarts, by policy or by request.
+    /// `true` if `restart: never` was asked for. Otherwise a reboot or an eviction starts the session again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub runs_once: bool,
+    /// Number of restarts: by policy, by request, or after a reboot or a move.
     #[serde(default)]
     pub restarts: u32,
     /// Behavior if its machine is lost.

@@ -160,12 +160,15 @@ pub struct ManifestSpec {
     /// Let users start programs in their sessions and copy files. Operators always can [default: true].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_exec: Option<bool>,
-    /// Users who may see and use the template, besides operators. Without users and groups, all may.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub allowed_users: Vec<UserName>,
+    /// Users who may see and use the template, besides operators. With this key or `allowedGroups`, even if it is empty, no others may.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allowed_users: Option<Vec<UserName>>,
     /// Groups that may see and use the template. Groups of an identity provider are named `PROVIDER:GROUP`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub allowed_groups: Vec<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allowed_groups: Option<Vec<String>>,
+    /// Opens a reserved template to all users. A new template without `allowedUsers` and `allowedGroups` is open without it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allow_all: bool,
     /// Program and its first arguments. Replaces the entry point of the image. The program `regent` is the executable
     /// of the agent.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -210,7 +213,7 @@ pub struct ManifestSpec {
     /// Size of `/dev/shm`, which counts as memory of the session [default and maximum: its memory].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shm_size: Option<Memory>,
-    /// Default of `persistentHome` for its sessions.
+    /// Default of `persistentHome` for its sessions. With `false`, their homes are erased with them, and do not go to the trash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub persistent_home: Option<bool>,
     /// Default of `idleTimeout` for its sessions.

@@ -319,6 +319,47 @@ async fn agent_reaches_only_its_own_repositories() {
     assert_eq!(exported(&dev, "work", "cat file"), "one\n");
 }
 
+/// Regression: reports of saves that did not exist pushed the real ones out of the history.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
+async fn save_whose_list_names_no_snapshot_is_refused() {
+    let dev = start(json!({})).await;
+    create(&dev);
+    run(&dev, "home snapshot work first");
+    let own = as_leading_connection(&dev, "dev");
+    let home = dev.json(&["home", "describe", "work"])["id"].clone();
+    let ask = json!({ "homeId": home, "periodic": true });
+    let job = own.post("agents/dev/homes/jobs", ask).await.ok(200);
+    let repository = job["repository"]["id"].as_str().unwrap();
+    let file = |name: &str| format!("agents/dev/homes/files?repository={repository}&name={name}");
+
+    // A valid list that has only the configuration and the previous list.
+    let previous = job["repository"]["list"].as_str().unwrap();
+    let lines = own.request(Method::GET, &file(previous)).send().await.unwrap();
+    let lines = lines.text().await.unwrap();
+    let config = lines.lines().find(|line| line.ends_with("config")).unwrap();
+    let list = format!(
+        "{config}\n{}  {previous}\n",
+        previous.strip_prefix("lists/").unwrap()
+    );
+    let hash = ring::digest::digest(&ring::digest::SHA256, list.as_bytes());
+    let name = format!(
+        "lists/{}",
+        hash.as_ref()
+            .iter()
+            .fold(String::new(), |hex, byte| format!("{hex}{byte:02x}"))
+    );
+    own.send(own.request(Method::PUT, &file(&name)).body(list))
+        .await
+        .is(204);
+
+    let before = dev.json(&["home", "history", "work"]);
+    let saved = json!({ "save": "0".repeat(64), "bytes": 4, "used": 4, "exact": true, "recent": true, "last": false, "readErrors": false });
+    let report = json!({ "homeId": home, "ticket": job["ticket"], "repository": repository, "list": name, "result": { "saved": saved } });
+    assert!(own.post("agents/dev/homes/reports", report).await.status >= 400);
+    assert_eq!(dev.json(&["home", "history", "work"]), before);
+}
+
 /// Returns the repository and the id of the last save of the home `work`.
 fn last_save(dev: &Dev) -> (String, serde_json::Value) {
     let key = dev.json(&["home", "key", "work"]);

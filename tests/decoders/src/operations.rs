@@ -137,6 +137,7 @@ fn requests() -> Vec<Request> {
         labels: BTreeMap::new(),
         allowed_users: None,
         allowed_groups: None,
+        allows_all: false,
         senders: None,
         metadata: String::new(),
         capabilities: Capabilities {

@@ -7,8 +7,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 
-# The last version with feature level 1. After each release, put its commit here.
-former=2f2eed19448154ed77699f551ab7e5d077124fc8
+# The last release. After each release, put its commit here.
+former=3f4b2d960aefc801f3d161dd3e7d138d897ba7c1
 
 commit=$(git rev-parse --verify "${REGENT_TEST_FORMER:-$former}^{commit}")
 tree=$PWD/target/upgrade/$commit

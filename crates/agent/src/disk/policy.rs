@@ -27,6 +27,8 @@ use crate::finding::{Finding, Report};
 const MIN_MARGIN_BYTES: u64 = 1 << 20;
 /// The pause after a scan is this many times as long as its measurements together, so scans take 5 % of a processor.
 const PAUSE_FACTOR: u32 = 20;
+/// Multiple of the reserve that the trash leaves free. Sessions go on writing while it gives way.
+const TRASH_RESERVES: u64 = 3;
 const MIN_PAUSE: Duration = Duration::from_secs(10);
 
 /// Free space of an agent's machine, and the sizes of its sessions.
@@ -355,6 +357,19 @@ impl DiskPolicy {
             space.free.bytes >= space.reserve(self.reserve).bytes.saturating_add(2 * bytes)
         };
         self.shortage.is_none() && !self.spaces.is_empty() && self.spaces.iter().all(is_enough)
+    }
+
+    /// Returns the bytes that the trash should give back, so that no shortage begins. For a lack of inodes, that is any one home.
+    pub(super) fn bytes_wanted(&self) -> u64 {
+        let wanted = self.spaces.iter().map(|space| {
+            let reserve = space.reserve(self.reserve);
+            let lacks_files = space.free.files < reserve.files.saturating_mul(TRASH_RESERVES);
+            let needed = reserve.bytes.saturating_mul(TRASH_RESERVES);
+            needed
+                .saturating_sub(space.free.bytes)
+                .max(u64::from(lacks_files))
+        });
+        wanted.max().unwrap_or(0)
     }
 
     /// Returns the figures for metrics.

@@ -43,6 +43,11 @@ pub(crate) fn home_of(command: &CommandFrame) -> Option<HomeId> {
     command.payload.get("homeId")?.as_u64().map(HomeId)
 }
 
+/// Returns the home that a stop measures.
+pub(crate) fn measured_home_of(command: &CommandFrame) -> Option<HomeId> {
+    command.payload.get("measureHomeId")?.as_u64().map(HomeId)
+}
+
 /// Returns the lowest origin that the home of a start may have.
 pub(crate) fn home_origin_of(command: &CommandFrame) -> Option<Revision> {
     command.payload.get("homeOrigin")?.as_u64().map(Revision)

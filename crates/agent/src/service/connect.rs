@@ -238,6 +238,7 @@ pub(super) fn registration(options: &Options, runtime: &dyn Runtime) -> Register
         folders: options.folders.keys().cloned().collect(),
         allowed_users: None,
         allowed_groups: None,
+        allow_all: false,
         senders: None,
         metadata: serde_json::json!({ "version": env!("CARGO_PKG_VERSION"), "runtime": runtime.kind() }),
         capabilities: Some(capabilities),

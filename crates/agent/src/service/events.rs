@@ -153,6 +153,8 @@ impl AgentService {
                 tracing::warn!(reason, "runtime engine restarted");
                 self.engine_restarted(&reason);
             }
+            // The limit is not one of bytes, so one home is erased for each attempt of the start.
+            RuntimeEvent::HomesAtLimit => self.controller.request_bytes(1),
             RuntimeEvent::Lagged => {
                 let runtime = self.runtime.clone();
                 let result_sender = self.result_sender.clone();

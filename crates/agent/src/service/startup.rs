@@ -21,6 +21,7 @@ use crate::control::{ClusterIdentity, Controller, InitialState};
 use crate::error::Error;
 use crate::execute::lease_check::LeaseCheck;
 use crate::execute::{Executor, Recovered};
+use crate::folder_ids::FolderIdCheck;
 use crate::health::HealthChecks;
 use crate::host_lease::HostLease;
 use crate::members;
@@ -108,6 +109,7 @@ impl AgentService {
             client,
             checked,
             software: SoftwareCheck::start(runtime.clone()),
+            folder_ids: FolderIdCheck::start(&options.folders),
             changed_since_check: BTreeSet::new(),
             self_check_requests,
             health,

@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use regent_server::key_files;
-use regent_server::recovery::{self, Backup, FirstMember, RecoveryKey, RestoreOptions, encryption};
+use regent_server::recovery::{
+    self, Backup, FirstMember, KeptTokens, RecoveryKey, RestoreOptions, encryption,
+};
 use regent_tls::{Authority, CA_DAYS};
 use regent_types::keys::Keyring;
 use regent_types::{NodeId, Revision};
@@ -40,7 +42,7 @@ const FIRST_NODE: NodeId = NodeId(1);
 pub(crate) struct InitArgs {
     #[command(flatten)]
     machine: MachineOptions,
-    /// Start from this backup. Its CA, logins and tokens are valid again, also those that were revoked since.
+    /// Start from this backup. Its CA and the tokens of its agents are valid again.
     #[arg(
         long,
         value_name = "FILE",
@@ -54,6 +56,9 @@ pub(crate) struct InitArgs {
     /// Confirm that all old nodes, agents and lease holders have stopped. Otherwise agents and leases wait for an hour.
     #[arg(long, requires = "restore", help_heading = "Restore")]
     old_cluster_is_dead: bool,
+    /// Also keep the logins and tokens of users, including those that were revoked after the backup.
+    #[arg(long, requires = "restore", help_heading = "Restore")]
+    keep_tokens: bool,
 }
 
 /// A verified backup of a cluster that has issued its own certificates.
@@ -227,7 +232,12 @@ async fn restore(
     let options = RestoreOptions {
         at: recovery::wall_ms(),
         above: Revision(0),
-        keep_tokens: true,
+        kept_tokens: if args.keep_tokens {
+            KeptTokens::All
+        } else {
+            KeptTokens::OfAgents
+        },
+        is_backup: true,
         old_cluster_is_dead: args.old_cluster_is_dead,
         admin_token: None,
         recovery_key: Some(origin.key.clone()),
@@ -254,9 +264,11 @@ async fn print_secrets(layout: &Layout, goal: Goal) -> anyhow::Result<()> {
     }
     output::text("\n`sudo regent cluster add` prints further commands.\n\n")?;
     if goal == Goal::Restore {
-        return Ok(output::line(
-            "Homes wait until all stores are back; see `sudo regent cluster status`.",
-        )?);
+        output::line("Homes wait until all stores are back; see `sudo regent cluster status`.\n")?;
+        return Ok(output::line(format!(
+            "{} sudo regent cluster confirm-accounts",
+            crate::recovery::CHECK_ACCOUNTS
+        ))?);
     }
     output::line("This link opens the web console as an admin, once. Browsers warn of its certificate")?;
     output::line("until you have run `regent cluster browser-access set`.")?;

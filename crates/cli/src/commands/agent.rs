@@ -220,7 +220,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             allow_all,
             senders,
         } => {
-            let sets_access = allow_all || !users.is_empty() || !groups.is_empty();
+            let sets_access = !users.is_empty() || !groups.is_empty();
             let senders = senders.into_iter().reduce(|mut all, more| {
                 all.users.extend(more.users);
                 all.groups.extend(more.groups);
@@ -238,6 +238,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 labels: pairs::unique("--label", labels)?,
                 allowed_users: sets_access.then_some(users),
                 allowed_groups: sets_access.then_some(groups),
+                allow_all,
                 senders,
                 ..RegisterAgent::new(id)
             };

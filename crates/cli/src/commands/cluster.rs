@@ -90,6 +90,8 @@ pub(crate) enum Command {
         /// ID of the store, from `regent cluster status`.
         id: StoreId,
     },
+    /// Let users log in again after a restore. First repeat the deletions, new passwords and lower roles since the backup.
+    ConfirmAccounts,
     /// End the wait after a restore or recovery, so that leases are granted and agents connect.
     Unfreeze {
         /// Confirm that all nodes of the old cluster and all its lease holders have stopped. Otherwise a lease can have two
@@ -175,6 +177,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         Command::Remove { id, force: false } => show(&remove(client, id).await?, format),
         Command::Transfer { to } => show(&client.transfer_leadership(to).await?, format),
         Command::GiveUpStore { id } => show(&client.give_up_store(&id).await?, format),
+        Command::ConfirmAccounts => show(&client.confirm_accounts().await?, format),
         Command::Unfreeze { .. } => show(&client.unfreeze().await?, format),
         Command::RecoveryKey => keys::print(format, "key", &client.recovery_key().await?.key),
     }

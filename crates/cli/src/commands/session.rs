@@ -73,8 +73,14 @@ pub(crate) enum Command {
     Top(TopArgs),
     /// Start the programs of sessions again, with the same names, addresses and files; also after a failure.
     Restart(RestartArgs),
-    /// End sessions and delete their files. Persistent homes stay.
-    Delete(ActionArgs),
+    /// End sessions. Temporary homes go to the trash for 7 days, and persistent homes stay.
+    Delete {
+        #[command(flatten)]
+        action: ActionArgs,
+        /// Erase temporary homes at once.
+        #[arg(long)]
+        erase: bool,
+    },
     /// Pause or stop sessions until they are woken. Also cancels a wake that waits for room.
     Hibernate(ActionArgs),
     /// Resume hibernated sessions. They wait if there is no room.
@@ -224,13 +230,13 @@ pub(crate) struct CreateArgs {
     /// Tag for finding the session; repeatable.
     #[arg(long = "tag", value_name = "TAG")]
     tags: Vec<String>,
-    /// Use the persistent home with the name of the template; the next session finds its files [default: from the template].
+    /// Use the persistent home with the name of the template; the next session finds its files. `false` erases the files with the session [default: from the template].
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     persistent_home: Option<bool>,
     /// Use the persistent home of this name, and create it if it does not exist.
     #[arg(long, value_name = "NAME")]
     home: Option<HomeName>,
-    /// Exits after which the program starts again: never, on-failure or always [default: from the template, or never].
+    /// Exits after which the program starts again: on-failure, always, or never, not even after a reboot [default: from the template, or none].
     #[arg(long, value_name = "POLICY", value_parser = named::<RestartPolicy>)]
     restart: Option<RestartPolicy>,
     /// Behavior if its machine is lost: wait for it, replace the session on another agent, or restore it there if its home is
@@ -386,7 +392,9 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             };
             session_actions::run(client, Action::Restart(&how), args.action, format).await
         }
-        Command::Delete(args) => session_actions::run(client, Action::Delete, args, format).await,
+        Command::Delete { action, erase } => {
+            session_actions::run(client, Action::Delete { erase }, action, format).await
+        }
         Command::Hibernate(args) => session_actions::run(client, Action::Hibernate, args, format).await,
         Command::Wake(args) => session_actions::run(client, Action::Wake, args, format).await,
         Command::Set {

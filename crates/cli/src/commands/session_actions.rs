@@ -30,7 +30,7 @@ pub(crate) struct ActionArgs {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Action<'a> {
     Restart(&'a RestartSession),
-    Delete,
+    Delete { erase: bool },
     Hibernate,
     Wake,
 }
@@ -39,7 +39,8 @@ impl Action<'_> {
     async fn request(self, client: &Client, name: &SessionName) -> Result<SessionAction, Error> {
         match self {
             Self::Restart(how) => client.restart_session_with(name, how).await,
-            Self::Delete => client.delete_session(name).await,
+            Self::Delete { erase: false } => client.delete_session(name).await,
+            Self::Delete { erase: true } => client.erase_session(name).await,
             Self::Hibernate => client.hibernate_session(name).await,
             Self::Wake => client.wake_session(name).await,
         }
@@ -48,8 +49,9 @@ impl Action<'_> {
     /// Returns whether the action has succeeded, or `None` while it is in progress.
     fn outcome(self, session: &Session) -> Option<bool> {
         match (self, session.state) {
-            (Self::Delete, SessionState::Terminating) | (Self::Hibernate, SessionState::Hibernating) => None,
-            (Self::Delete, state) => Some(state.is_final()),
+            (Self::Delete { .. }, SessionState::Terminating)
+            | (Self::Hibernate, SessionState::Hibernating) => None,
+            (Self::Delete { .. }, state) => Some(state.is_final()),
             (Self::Hibernate, state) => Some(state == SessionState::Hibernated),
             (Self::Restart(_) | Self::Wake, state) => match state {
                 SessionState::Running => (!session.agent_offline).then_some(true),
@@ -162,10 +164,12 @@ async fn wait(
         is_settled
     });
     let session = match settled.await {
-        Err(error) if action == Action::Delete && error.code() == Some(Code::SessionNotFound) => {
+        Err(error)
+            if matches!(action, Action::Delete { .. }) && error.code() == Some(Code::SessionNotFound) =>
+        {
             return Ok(());
         }
-        Err(Error::SessionReplaced(_)) if action == Action::Delete => return Ok(()),
+        Err(Error::SessionReplaced(_)) if matches!(action, Action::Delete { .. }) => return Ok(()),
         settled => settled?,
     };
     sessions.push(session.clone());

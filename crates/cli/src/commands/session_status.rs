@@ -241,7 +241,7 @@ fn settings(s: &Session) -> Vec<(&'static str, Option<String>)> {
     vec![
         (
             "Restarts",
-            Some(format!("{} (policy: {})", s.restarts, s.restart.as_str())),
+            Some(format!("{} (policy: {})", s.restarts, restart_policy(s))),
         ),
         ("Last exit", s.exit.map(exit)),
         (
@@ -265,7 +265,7 @@ fn settings(s: &Session) -> Vec<(&'static str, Option<String>)> {
                     if s.persistent_home {
                         "persistent"
                     } else {
-                        "temporary: deleted with the session"
+                        "temporary: ends with the session"
                     }
                     .to_owned()
                 },
@@ -393,4 +393,13 @@ fn millis(cpu: Cpu) -> String {
 /// Rounds up to whole mebibytes, so that all lines have the same unit.
 fn size(memory: Memory) -> String {
     format!("{}Mi", memory.0.div_ceil(1 << 20))
+}
+
+/// The API shows `never` also for a session without a policy, which starts again after a reboot.
+fn restart_policy(session: &Session) -> &'static str {
+    if session.restart == regent_types::session::RestartPolicy::Never && !session.runs_once {
+        "none"
+    } else {
+        session.restart.as_str()
+    }
 }

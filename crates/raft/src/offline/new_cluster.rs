@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use openraft::storage::RaftLogStorage;
 use regent_state::record::RecoveryKey;
-use regent_state::{RestorePlan, State, Summary};
+use regent_state::{KeptTokens, RestorePlan, State, Summary};
 use regent_types::keys::Keyring;
 use regent_types::{ClusterId, NodeId, Revision, TokenId};
 
@@ -50,8 +50,10 @@ pub struct RestoreOptions {
     /// Revisions of the new cluster start above this one. Needed only after a restore with a clock that was
     /// ahead.
     pub above: Revision,
-    /// Keep existing API tokens valid.
-    pub keep_tokens: bool,
+    /// API tokens that stay valid.
+    pub kept_tokens: KeptTokens,
+    /// True for a backup, whose accounts an admin must confirm.
+    pub is_backup: bool,
     /// The operator confirms that no process acts on a lease of the old cluster. New leases can then be
     /// granted without waiting.
     pub old_cluster_is_dead: bool,
@@ -123,7 +125,8 @@ pub(super) async fn create(
         http: founder.http.clone(),
         at: terms.at,
         above: terms.above,
-        keep_tokens: terms.keep_tokens,
+        kept_tokens: terms.kept_tokens,
+        is_backup: terms.is_backup,
         old_cluster_is_dead: terms.old_cluster_is_dead,
         admin_token: terms.admin_token.clone(),
         recovery_key: terms.recovery_key.clone(),

@@ -123,7 +123,8 @@ fn terms() -> RestoreOptions {
     RestoreOptions {
         at: 1_800_000_000_000,
         above: Revision(0),
-        keep_tokens: false,
+        kept_tokens: regent_state::KeptTokens::None,
+        is_backup: false,
         old_cluster_is_dead: false,
         admin_token: Some((regent_types::TokenId::new("fresh").unwrap(), [9; 32])),
         recovery_key: None,

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 /// Everything that it may import from `regent_state`.
-const ALLOWED: &str = "Applied CodecError Draft Evaluation EvaluationError Fault Installation Leadership Meta RecordReader \
+const ALLOWED: &str = "Applied CodecError Draft Evaluation EvaluationError Fault Installation KeptTokens Leadership Meta RecordReader \
      RecoveryKey Request RestoreError RestorePlan State StateBuilder Summary UnsupportedLevel check_level decode_applied faults record self";
 
 #[test]

@@ -134,6 +134,7 @@ pub(crate) fn spec(agent: &AgentId, session: &str, script: &str) -> StartSpec {
         home: regent_conformance::home(session),
         exclusive: None,
         is_automatic_restart: false,
+        runs_once: false,
         disk: None,
         port: None,
         network: regent_types::template::Network::Public,

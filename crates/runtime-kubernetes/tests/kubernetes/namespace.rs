@@ -318,6 +318,7 @@ pub(crate) fn shell(name: SessionName, line: &str) -> StartSpec {
         generation: 1,
         exclusive: None,
         is_automatic_restart: false,
+        runs_once: false,
         disk: None,
         port: None,
         network: regent_types::template::Network::Public,

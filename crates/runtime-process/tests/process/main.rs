@@ -71,6 +71,7 @@ fn spec(session: &str, script: &str) -> StartSpec {
         home: conformance::home(session),
         exclusive: None,
         is_automatic_restart: false,
+        runs_once: false,
         disk: None,
         port: None,
         network: regent_types::template::Network::Public,

@@ -25,6 +25,12 @@ pub(crate) fn parse(body: api::RegisterAgent) -> Result<RegisterAgent> {
     body.folders
         .iter()
         .try_for_each(|name| validate::word("folders", name))?;
+    if body.allow_all && (body.allowed_users.is_some() || body.allowed_groups.is_some()) {
+        return Err(ApiError::field(
+            "allowAll",
+            "contradicts `allowedUsers` and `allowedGroups`; remove it or them",
+        ));
+    }
     Ok(RegisterAgent {
         capacity: validate::capacity(&body.capacity)?,
         metadata: validate::json("metadata", &body.metadata)?,
@@ -35,6 +41,7 @@ pub(crate) fn parse(body: api::RegisterAgent) -> Result<RegisterAgent> {
         labels: body.labels,
         allowed_users: body.allowed_users,
         allowed_groups: body.allowed_groups,
+        allows_all: body.allow_all,
         senders: body
             .senders
             .map(|senders| record::Audience::new(senders.users, senders.groups)),

@@ -109,6 +109,7 @@ impl FuzzCluster {
             labels: BTreeMap::new(),
             allowed_users: None,
             allowed_groups: None,
+            allows_all: false,
             senders: None,
             metadata: "{}".to_owned(),
             capabilities: Capabilities {

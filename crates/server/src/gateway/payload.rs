@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 /// Returns the payload of a command.
 pub(crate) fn of(state: &State, command: &Command) -> Value {
     let (text, home_id) = match &command.payload {
-        Payload::None => ("", None),
+        Payload::None | Payload::MeasureHome(_) => ("", None),
         Payload::Custom(custom) => (&*custom.json, None),
         Payload::CreateHome(id) | Payload::UseHome(id) | Payload::RemoveHome(id) => ("", Some(*id)),
     };
@@ -42,6 +42,7 @@ pub(crate) fn of(state: &State, command: &Command) -> Value {
         (Action::StopSession | Action::RemoveHome, ..) => json!(StopSession {
             target,
             home_id,
+            measure_home_id: command.payload.measured_home(),
             delete_pvc: home_id.is_some(),
             grace_ms: None,
         }),
@@ -94,6 +95,7 @@ fn start(
         writable_folders: options.writable_folders.iter().cloned().collect(),
         disk: session.options.disk.map(Memory),
         automatic_restart: session.history().restarts_in_a_row > 0,
+        runs_once: options.runs_once(),
         home_id,
         create_home,
         home_assignment: (!create_home).then_some(assignment),

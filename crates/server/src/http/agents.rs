@@ -387,6 +387,7 @@ pub(super) fn view(record: &record::Agent, state: &regent_state::State) -> api::
         labels: record.labels.clone(),
         folders: record.capabilities.folders.iter().cloned().collect(),
         lacks: None,
+        reserved: record.allowed.is_some(),
         allowed_users,
         allowed_groups,
         senders: api::Senders { users, groups },

@@ -122,6 +122,22 @@ pub(super) async fn unfreeze(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
     ))
 }
 
+/// Confirm the accounts after a restore
+///
+/// A backup brings back users, passwords, roles and identity providers that were withdrawn since. So a restored cluster refuses
+/// all logins until this request. Does nothing if the cluster does not wait for it. Requires the role admin.
+#[utoipa::path(post, path = "/api/v1/cluster/confirm-accounts", tag = "cluster", operation_id = "confirmAccounts",
+    responses((status = 200, description = "The cluster", body = Cluster), WriteProblems))]
+pub(super) async fn confirm_accounts(
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let done = request.propose(regent_state::Operation::ConfirmAccounts).await?;
+    let app = &request.app;
+    let cluster = cluster_status(app, &*app.read().await?);
+    Ok(response::json(StatusCode::OK, done.revision, &cluster))
+}
+
 /// Stop waiting for a store after a restore
 ///
 /// Homes then continue from the saves in the other stores. If the store returns, its later saves become snapshots. Answers 409 if the

@@ -272,6 +272,7 @@ pub(super) fn view(record: &record::Command) -> api::Command {
             record::Payload::Custom(custom) => stored_json::parse(&custom.json),
             record::Payload::CreateHome(id)
             | record::Payload::UseHome(id)
+            | record::Payload::MeasureHome(id)
             | record::Payload::RemoveHome(id) => serde_json::json!({ "homeId": id }),
         },
         sender: record.custom().map(|custom| custom.sender.clone()),

@@ -177,10 +177,10 @@ pub(super) async fn report_job(
     let mut upload = None;
     let mut size = None;
     if let Some(granted) = (repository.as_ref()).and_then(|id| view.state.writable_repository(&agent, id)) {
-        let stores = mirrored(&request.app, &view.state, granted);
+        let mut stores = mirrored(&request.app, &view.state, granted);
         match (&result, list) {
-            (JobResult::Saved { .. }, Some(list)) if list.is_list() => {
-                let confirmed = stores.confirm(list).await;
+            (JobResult::Saved { save, .. }, Some(list)) if list.is_list() => {
+                let confirmed = stores.confirm(list, save).await;
                 let confirmed = confirmed.map_err(|error| store_error(&view.state, &granted.id, error))?;
                 size = stores.measure(Some(&confirmed.stores)).await;
                 upload = Some(confirmed);

@@ -113,6 +113,12 @@ pub(super) fn drain(state: &State, agent: &Agent) -> DrainStatus {
             one.session.name, one.reason
         )
     });
+    let kept = state.kept_in_drain(&agent.id).map(|one| {
+        format!(
+            "session {} stays, because it could not start again: {}",
+            one.session.name, one.reason
+        )
+    });
     // An older state lists no idle homes, because they have no reason to move yet.
     let is_current = state.revision() >= agent.changed;
     DrainStatus {
@@ -122,6 +128,7 @@ pub(super) fn drain(state: &State, agent: &Agent) -> DrainStatus {
         details: homes
             .iter()
             .filter_map(describe)
+            .chain(kept)
             .chain(stranded)
             .take(MAX_NAMED)
             .collect(),
@@ -168,6 +175,7 @@ mod tests {
             labels: std::collections::BTreeMap::new(),
             allowed_users: None,
             allowed_groups: None,
+            allows_all: false,
             senders: None,
             metadata: "{}".to_owned(),
             capabilities: Capabilities::default(),

@@ -70,6 +70,7 @@ pub(super) fn view(record: &record::Session, last_activity: Option<u64>) -> api:
             Some(record::RestartPolicy::OnFailure) => api::RestartPolicy::OnFailure,
             Some(record::RestartPolicy::Always) => api::RestartPolicy::Always,
         },
+        runs_once: record.options.runs_once(),
         restarts: history.restarts,
         on_host_lost: if record.options.is_movable() {
             api::HostLostPolicy::Replace
@@ -147,6 +148,7 @@ pub(super) fn for_guest(full: api::Session) -> api::Session {
         stop_after: full.stop_after,
         max_session_duration: full.max_session_duration,
         restart: full.restart,
+        runs_once: full.runs_once,
         on_host_lost: full.on_host_lost,
         exclusive: full.exclusive,
 
@@ -236,7 +238,11 @@ pub(super) fn view_in(
     }
     let files = files.filter(|note| !shown.reason.contains(note));
     let drain = shown.drain_deadline.map(|at| {
-        let fate = if record.options.is_movable() {
+        let fate = if record.state.sleep().is_some() {
+            "loses its paused programs at"
+        } else if !record.options.may_start_elsewhere() {
+            "ends at"
+        } else if record.options.is_movable() {
             "moves by"
         } else if saves.is_some() {
             "moves with its home, or ends at"

@@ -79,6 +79,19 @@ pub(super) struct Target {
     id: Option<SessionId>,
 }
 
+/// Query of a deletion.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Deletion {
+    /// `id` of the session. Answers 404 if a later session has its name.
+    #[param(value_type = Option<u64>)]
+    id: Option<SessionId>,
+    /// Erase a temporary home, instead of moving it to the trash.
+    #[serde(default)]
+    erase: bool,
+}
+
 /// List sessions
 ///
 /// Sorted by session name. Users see only their own sessions; operators see all.
@@ -359,17 +372,21 @@ pub(super) async fn patch(
 
 /// Delete a session
 ///
-/// The agent stops the session asynchronously and deletes its temporary home, also if the session has ended. A
-/// persistent home stays. Repeating the request returns the command of the first one.
+/// The agent stops the session asynchronously. A temporary home with files goes to the trash, unless the session has
+/// `persistentHome: false`. A persistent home stays. Repeating the request returns the command of the first one.
 #[utoipa::path(delete, path = "/api/v1/sessions/{name}", tag = "sessions", operation_id = "deleteSession",
-    params(("name" = SessionName, Path, description = "Session name"), Target),
+    params(("name" = SessionName, Path, description = "Session name"), Deletion),
     responses((status = 202, description = "The session is terminating", body = api::SessionAction), WriteProblems))]
 pub(super) async fn delete(
     name: Name<SessionName>,
-    query: Query<Target>,
+    Query(Deletion { id, erase }): Query<Deletion>,
     request: WriteRequest,
 ) -> Result<Response> {
-    propose_action(name, query, request, Operation::DeleteSession).await
+    let delete = |mut action: SessionOperation| {
+        action.empty_home = erase;
+        Operation::DeleteSession(action)
+    };
+    propose_action(name, Query(Target { id }), request, delete).await
 }
 
 /// Restart a session

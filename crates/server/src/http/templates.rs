@@ -18,7 +18,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use regent_state::limits::{MAX_TEXT, MIN_SAVE_INTERVAL_MS};
 use regent_state::operation::PutTemplate;
-use regent_state::record::{Audience, Timestamp};
+use regent_state::record::Timestamp;
 use regent_state::{Operation, Permission, RecordKind, Rejection, State, record};
 use regent_types::image::ImageReference;
 use regent_types::session::{HostLostPolicy, RestartPolicy, WhenFull};
@@ -254,7 +254,7 @@ async fn put_manifest(
             max_restarts: spec.max_restarts,
             on_host_lost: spec.on_host_lost.map(stored_on_host_lost),
             exclusive: spec.exclusive == Some(true),
-            allowed: Audience::new(spec.allowed_users.clone(), spec.allowed_groups.clone()).non_empty(),
+            allowed: room::audience(spec)?,
             forbids_exec: spec.allow_exec == Some(false),
             saves: save_rules(spec)?.map(Box::new),
             icon: icon.map(Into::into),

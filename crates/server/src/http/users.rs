@@ -187,10 +187,7 @@ pub(super) async fn patch_default_quota(
     request: WriteRequest,
 ) -> Result<Response> {
     request.authorize(Permission::ManageCluster)?;
-    let patch: api::PatchQuota = request.json()?;
-    let current = request.app.read().await?.state.default_quota();
-    let quota = validate::quota("", &patch.applied_to(view_quota(current)))?;
-    let done = request.propose(Operation::SetDefaultQuota(quota)).await?;
+    let done = request.propose(quota_change(None, request.json()?)?).await?;
     Ok(response::no_content(done.revision))
 }
 
@@ -207,12 +204,23 @@ pub(super) async fn patch_quota(
     request: WriteRequest,
 ) -> Result<Response> {
     request.authorize(Permission::SetQuota)?;
-    let patch: api::PatchQuota = request.json()?;
-    let latest = request.app.read().await?;
-    let current = find::<record::User>(&latest.state, &name)?.quota;
-    drop(latest);
-    let quota = validate::quota("", &patch.applied_to(view_quota(current)))?;
-    user_reply(&request.propose(Operation::SetQuota { name, quota }).await?)
+    user_reply(
+        &request
+            .propose(quota_change(Some(name), request.json()?)?)
+            .await?,
+    )
+}
+
+fn quota_change(user: Option<UserName>, patch: api::PatchQuota) -> Result<Operation> {
+    let named = validate::quota("", &patch.applied_to(api::Quota::default()))?;
+    Ok(Operation::ChangeQuota(regent_state::operation::ChangeQuota {
+        user,
+        sessions: patch.sessions.map(|_| named.sessions),
+        cpu: patch.cpu.map(|_| named.cpu),
+        memory: patch.memory.map(|_| named.memory),
+        disk: patch.disk.map(|_| named.disk),
+        gpu: patch.gpu.map(|_| named.gpu),
+    }))
 }
 
 /// Set a user's quota

@@ -66,6 +66,11 @@ codes! {
     LeasesFrozen, "leases_frozen", "cluster", Error, NONE,
         "wait; or, if all nodes and lease holders of the previous cluster have stopped, run `regent cluster unfreeze \
          --old-cluster-is-dead`";
+    AccountsUnconfirmed, "accounts_unconfirmed", "cluster", Error, NONE,
+        "repeat the deletions of users, the new passwords and the lower roles since the backup; then run \
+         `regent cluster confirm-accounts`";
+    FoldersDiffer, "folders_differ", "cluster", Warning, NONE,
+        "mount the same storage on these agents, or give the folders different names";
     TwoVoters, "two_voters", "cluster", Error, MAINTENANCE,
         "add a third node with `regent cluster add`";
     VotersShareMachine, "voters_share_machine", "cluster", Warning, RESTART,
@@ -181,8 +186,8 @@ codes! {
     SessionNotReady, "session_not_ready", "session", Warning, NONE,
         "read `regent session logs {id}`, and correct the program or the readiness check of its template";
     SessionLacksSecret, "session_lacks_secret", "session", Warning, NONE,
-        "create the secret, or update the session with `regent session restart {id} --update`; otherwise its next restart or move \
-         ends it";
+        "create the secret, or update the session with `regent session restart {id} --update`; otherwise its next crash ends it, \
+         and no drain can move it";
     HomeUnprotected, "home_unprotected", "home", Error, RESTART,
         "remove the cause that the message names; the next save follows automatically";
     SavesLate, "saves_late", "home", Error, RESTART,

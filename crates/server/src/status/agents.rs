@@ -1,5 +1,7 @@
 //! Finds the problems of agents. An agent is healthy if one of its replicas leads, and has passed its own checks.
 
+use std::collections::BTreeMap;
+
 use regent_state::State;
 use regent_state::record::{Agent, Exit, Isolation, Subject};
 use regent_types::Time;
@@ -38,6 +40,7 @@ pub(super) fn find(state: &State, now: u64) -> Vec<Finding> {
                 .take(MAX_FINDINGS),
         );
     }
+    found.extend(different_folders(state));
     let is_missed = |finding: &Finding| finding.code == ProblemCode::AgentOffline && !finding.is_announced;
     if found.iter().any(is_missed) && state.replacement_is_paused() {
         let message = "more than half of the agents are offline, so no session is replaced automatically";
@@ -161,6 +164,39 @@ fn expiring_token(state: &State, agent: &Agent, now: u64) -> Option<Finding> {
         Some(format!("the token of {user} expires at {}{cause}", Time(end)))
     })?;
     Some(Finding::new(ProblemCode::AgentTokenExpiring, &agent.id, message))
+}
+
+/// Finds the agents that offer different folders under one name.
+fn different_folders(state: &State) -> Option<Finding> {
+    let mut first_with = BTreeMap::new();
+    let mut differences = BTreeMap::new();
+    for agent in state.agents().values().filter(|agent| agent.is_online()) {
+        for name in agent
+            .folder_ids
+            .keys()
+            .filter(|name| agent.folder_id(name).is_some())
+        {
+            let first = *first_with.entry(name).or_insert(agent);
+            if agent.has_other_folder(name, first) {
+                let difference = || {
+                    format!(
+                        "agents {} and {} have different folders named {name}",
+                        first.id, agent.id
+                    )
+                };
+                differences.entry(name).or_insert_with(difference);
+            }
+        }
+    }
+    if differences.is_empty() {
+        return None;
+    }
+    let differences: Vec<_> = differences.into_values().take(MAX_FINDINGS).collect();
+    let message = format!(
+        "{}; their sessions do not see each other's files, and do not move between them",
+        differences.join("; ")
+    );
+    Some(Finding::of_cluster(ProblemCode::FoldersDiffer, message))
 }
 
 fn stranded(state: &State, agent: &Agent) -> Option<Finding> {

@@ -8,6 +8,7 @@ use regent_raft::Node;
 use regent_state::State;
 use regent_state::operation::Upload;
 use regent_state::record::{Repository, RepositorySize};
+use regent_types::SaveId;
 use regent_types::id::{FileHash, FileName};
 use regent_types::save::list::FileList;
 use regent_types::{RepositoryId, StoreId};
@@ -89,12 +90,19 @@ impl<'a> Mirrored<'a> {
         None
     }
 
-    /// Asks all stores whether they have the files of a new save. Fails unless a complete one has.
-    pub(crate) async fn confirm(&self, list: FileName) -> Result<Upload, StoreError> {
+    /// Asks all stores whether they have the files of a new save. Fails unless a complete one has, and the list names the
+    /// snapshot of that save. Lists without one could otherwise push all real saves out of the history.
+    pub(crate) async fn confirm(&mut self, list: FileName, save: &SaveId) -> Result<Upload, StoreError> {
         let previous = self.repository.head.list.clone();
         let stores = self
             .ask_all(&list, &FileAction::Confirm(previous.clone()), &Bytes::new())
             .await?;
+        let hash = list.content_hash().ok_or(StoreError::Damaged)?;
+        let files = FileList::parse(&self.read_intact(&list, None, &hash).await?);
+        let snapshot = format!("snapshots/{save}");
+        if !files.is_some_and(|FileList(files)| files.keys().any(|name| name.as_str() == snapshot)) {
+            return Err(StoreError::Damaged);
+        }
         Ok(Upload {
             list,
             previous,

@@ -176,6 +176,7 @@ mod tests {
             labels: std::collections::BTreeMap::new(),
             allowed_users: None,
             allowed_groups: None,
+            allows_all: false,
             senders: None,
             metadata: "{}".to_owned(),
             capabilities: Capabilities {

@@ -3,6 +3,7 @@
 //! Each test starts its own node on free ports, so that tests run in parallel and in any order.
 
 mod access;
+mod access_lists;
 mod accounts;
 mod agent_token;
 mod agents;

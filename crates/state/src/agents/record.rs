@@ -6,6 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use regent_types::lease::MAX_TTL_MS;
+use regent_types::level::Since;
 use regent_types::{AgentId, Epoch, FencingToken, NodeId, ReplicaName, Revision, TokenId};
 
 use crate::limits::{DEFAULT_HOST_TIMEOUT_MS, MIN_HOST_TIMEOUT_MS, SHUTDOWN_WAIT_MS};
@@ -16,6 +17,9 @@ use crate::usage::Usage;
 
 /// Labels of an agent, or labels that a session requires.
 pub type Labels = BTreeMap<String, String>;
+
+/// Ids of shared folders by their names.
+pub type FolderIds = BTreeMap<String, String>;
 
 /// An agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,6 +89,9 @@ pub struct Agent {
     pub missing: Option<BTreeSet<String>>,
     /// True from the announced shutdown of its machine until it has started again.
     pub is_shutting_down: bool,
+    /// Ids of its shared folders by name, as far as it could read them.
+    #[serde(with = "Since::<3>")]
+    pub folder_ids: FolderIds,
 }
 
 impl Agent {
@@ -161,6 +168,20 @@ impl Agent {
         self.protocol != 0 && self.scheduling == Scheduling::Eligible
     }
 
+    /// Returns true if both agents have a shared folder of this name, and those are known to be two different ones.
+    pub fn has_other_folder(&self, name: &str, other: &Self) -> bool {
+        let ids = self.folder_id(name).zip(other.folder_id(name));
+        ids.is_some_and(|(own, other)| own != other)
+    }
+
+    /// Returns the id of a folder that it offers.
+    pub fn folder_id(&self, name: &str) -> Option<&String> {
+        if !self.capabilities.folders.contains(name) {
+            return None;
+        }
+        self.folder_ids.get(name)
+    }
+
     /// Returns true if it is being drained.
     pub fn is_draining(&self) -> bool {
         matches!(self.scheduling, Scheduling::Draining { .. })
@@ -223,7 +244,7 @@ pub struct Capabilities {
     pub shared_storage: Option<String>,
     /// Boot id of its machine. Only agents that can save homes report it.
     pub machine: Option<String>,
-    /// Names of its shared folders. Agents with the same name see the same files.
+    /// Names of its shared folders.
     pub folders: BTreeSet<String>,
 }
 

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use regent_types::keys::{CertificateWithKey, Keyring};
+use regent_types::level::Since;
 use regent_types::{ClusterId, HomeId, NodeId, Revision, StoreId};
 
 pub use super::recovery_key::{KeyPart, RecoveryKey};
@@ -141,6 +142,9 @@ pub struct Restored {
     pub finished_stores: BTreeSet<StoreId>,
     /// Homes from before the restore that were deleted since. No manifest brings them back.
     pub deleted_homes: BTreeSet<HomeId>,
+    /// True until an admin has confirmed the accounts of the backup. Nobody can log in until then.
+    #[serde(with = "Since::<3>")]
+    pub awaits_confirmation: bool,
 }
 
 impl Record for Restored {

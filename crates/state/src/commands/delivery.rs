@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use regent_types::level::Since;
 use regent_types::{AgentId, CommandId, Epoch, Revision};
 use serde::{Deserialize, Serialize};
 
@@ -50,6 +51,9 @@ pub struct OutcomeDetails {
     pub is_home_missing: bool,
     /// A start or wake is still under way. The error completes "waiting for".
     pub is_waiting: bool,
+    /// Answer to [`Payload::MeasureHome`](crate::record::Payload::MeasureHome). 0 if the home was empty, and is deleted.
+    #[serde(with = "Since::<3>")]
+    pub home_bytes: Option<u64>,
 }
 
 /// Marks a command as sent. The gateway sends it once this was applied.
@@ -169,7 +173,7 @@ pub(crate) fn completed(
         ..(*command).clone()
     };
     let command = txn.put(EventKind::CommandStatus, next);
-    effects::completed(txn, &command, url, metadata, details.waits_for.as_deref());
+    effects::completed(txn, &command, url, metadata, details);
     delete_if_stray(txn, &command);
     Ok(command.into())
 }

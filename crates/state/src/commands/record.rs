@@ -7,6 +7,7 @@ use arcstr::ArcStr;
 use serde::{Deserialize, Serialize};
 
 use regent_types::command::CommandStatus;
+use regent_types::level::Since;
 use regent_types::{AgentId, CommandId, Epoch, HomeId, Revision, SessionName, StartId, UserId, UserName};
 
 use crate::limits::{
@@ -72,6 +73,20 @@ pub enum Payload {
     UseHome(HomeId),
     /// The command deletes this home.
     RemoveHome(HomeId),
+    /// The stop deletes this home if it is empty, and otherwise reports its size.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    MeasureHome(HomeId),
+}
+
+impl Payload {
+    /// Returns the home of [`Payload::MeasureHome`].
+    pub fn measured_home(&self) -> Option<HomeId> {
+        if let Self::MeasureHome(id) = self {
+            Some(*id)
+        } else {
+            None
+        }
+    }
 }
 
 /// Arguments of a custom action, with the user who has sent it.
@@ -93,7 +108,11 @@ impl Command {
     pub fn custom(&self) -> Option<&CustomPayload> {
         match &self.payload {
             Payload::Custom(custom) => Some(custom),
-            Payload::None | Payload::CreateHome(_) | Payload::UseHome(_) | Payload::RemoveHome(_) => None,
+            Payload::None
+            | Payload::CreateHome(_)
+            | Payload::UseHome(_)
+            | Payload::RemoveHome(_)
+            | Payload::MeasureHome(_) => None,
         }
     }
 

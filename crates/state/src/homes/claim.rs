@@ -9,13 +9,13 @@ use regent_types::{AgentId, HomeId, HomeName, Revision, SessionName};
 
 use super::record::{Files, Home, HomeState, SessionHome};
 use super::{
-    check_leftover_limits, check_persistent_limits, expiring, put, release_name, remove, remove_saves,
-    require_chosen, require_not_deleting, require_not_trashed, require_unused,
+    check_leftover_limits, check_persistent_limits, discarded, expiring, put, release_name, remove,
+    remove_saves, require_chosen, require_not_deleting, require_not_trashed, require_unused,
 };
 use crate::faults::{self, HomeFault};
 use crate::limits::ENDED_RETENTION_MS;
 use crate::outcome::Rejection;
-use crate::record::{Agent, Payload, Saves, Session, User};
+use crate::record::{Agent, Payload, Saves, Session, Template, User};
 use crate::state::State;
 use crate::txn::Txn;
 
@@ -140,7 +140,7 @@ fn select_from_ended(state: &State, session: &Session, ended: &Session) -> Resul
             ended.name
         ))
     };
-    let is_same = ended.template == session.template && ended.options.lock_id == session.options.lock_id;
+    let is_same = ended.template == session.template && session.options.may_take_files_of(&ended.options);
     if !is_same && !faults::breaks(HomeFault::TakenOverByName) {
         let files = format!("files of template {} as it was then", ended.template);
         return Err(still_has(&files));
@@ -255,6 +255,12 @@ fn check_same_template(state: &State, home: &Home, session: &Session) -> Result<
              with --home, or ask an operator to run `regent home assign`"
         )));
     }
+    if !has_binding_of(home, session) {
+        return Err(Rejection::WrongState(format!(
+            "home {name} belongs to a deleted template {template}, which was reserved or `restricted`; choose another home \
+             with --home, or ask an operator to run `regent home assign`"
+        )));
+    }
     // An ended session must not bring back the wider network of an earlier version.
     let is_current = state
         .template(template)
@@ -268,6 +274,12 @@ fn check_same_template(state: &State, home: &Home, session: &Session) -> Result<
 }
 
 impl State {
+    /// Returns the template of a home. A later one of the same name is not that of a bound home.
+    pub(crate) fn template_of_home(&self, home: &Home) -> Option<&Arc<Template>> {
+        self.template(&home.template)
+            .filter(|template| !home.is_bound || template.id == home.template_id)
+    }
+
     /// Returns true if only its own template can use a home.
     pub fn is_bound(&self, home: &Home) -> bool {
         home.is_bound
@@ -282,7 +294,13 @@ pub(crate) fn is_valid(state: &State, session: &Session) -> bool {
     let Claim::Recorded(home) = Claim::of(state, session) else {
         return false;
     };
-    home.template == session.template && has_lock_of(&home, session) && home.kept_until().is_none()
+    let has_template = home.template == session.template && has_binding_of(&home, session);
+    has_template && has_lock_of(&home, session) && home.kept_until().is_none()
+}
+
+/// Returns false if a home is bound to another template with the name of the session's.
+fn has_binding_of(home: &Home, session: &Session) -> bool {
+    !home.is_bound || home.template_id == session.options.template_id
 }
 
 fn has_lock_of(home: &Home, session: &Session) -> bool {
@@ -301,6 +319,7 @@ pub(crate) fn take(txn: &mut Txn<'_>, session: &mut Session, claim: Claim) {
             home.session = session.name.clone();
             home.has_changed_template |= home.template != session.template;
             home.template = session.template.clone();
+            home.template_id = session.options.template_id;
             if session.options.binds_home && !home.is_bound {
                 home.is_bound = true;
                 // A cluster that is restored from an earlier backup must not open these files to other templates.
@@ -455,21 +474,41 @@ pub(crate) fn for_deletion(state: &State, session: &Session) -> Payload {
         Claim::Recorded(home) if home.is_temporary() => (home.id, home.files),
         Claim::New | Claim::Recorded(_) => return Payload::None,
     };
-    if files.agent() == session.agent.as_ref() {
-        Payload::RemoveHome(id)
-    } else {
-        Payload::None
+    if files.agent() != session.agent.as_ref() {
+        return Payload::None;
     }
+    if !goes_to_trash(state, session, &files) {
+        return Payload::RemoveHome(id);
+    }
+    // An empty folder says nothing about the files in its saves.
+    if state.saves(&id).is_some() || state.feature_level() < 3 {
+        return Payload::None;
+    }
+    Payload::MeasureHome(id)
 }
 
-/// Takes the home from a session that is deleted or has expired, and deletes a temporary one. `done` is the payload of the
-/// stop command that its agent has completed.
+/// Returns true if the temporary home of a session is kept after the session, and false if it is erased with it.
+fn goes_to_trash(state: &State, session: &Session, files: &Files) -> bool {
+    // No user has seen unconfirmed files, and an agent of `StreamSpace` keeps none.
+    let Files::Created(agent) = files else {
+        return false;
+    };
+    if state.agent(agent).is_some_and(|agent| agent.is_streamspace()) {
+        return false;
+    }
+    let chosen = session.options.chosen.persistent_home;
+    chosen.or_else(|| session.manifest.spec().persistent_home) != Some(false)
+}
+
+/// Takes the home from a session that is deleted or has expired. A temporary one goes to the trash, or is erased. `done` is the
+/// payload of the stop command that its agent has completed.
 pub(crate) fn release(txn: &mut Txn<'_>, session: &mut Session, done: &Payload) {
     match record_of_temporary(txn, session) {
         Some(home) if *done == Payload::RemoveHome(home.id) => {
             remove_saves(txn, &home);
             txn.remove_without_event::<Home>(&home.id);
         }
+        Some(home) if goes_to_trash(txn.state(), session, &home.files) => drop(discarded::add(txn, home)),
         Some(home) => drop(remove(txn, home)),
         None => {}
     }
@@ -516,6 +555,7 @@ fn record(txn: &Txn<'_>, session: &Session, id: HomeId, name: HomeName, files: F
         former_name: None,
         lost_owner: None,
         assignment: Revision(0),
+        template_id: session.options.template_id,
     }
 }
 

@@ -3,6 +3,7 @@
 //! A temporary home is a few fields of its session, which saves memory. It gets a record as soon as it may be saved, so the code
 //! of saves knows only records.
 
+use regent_types::level::Since;
 use regent_types::{AgentId, HomeId, HomeName, Revision, SessionName, TemplateName, UserId, UserName};
 use serde::{Deserialize, Serialize};
 
@@ -45,12 +46,15 @@ pub struct Home {
     pub lock_id: Option<Revision>,
     /// Size at the end of its last session.
     pub bytes: Option<u64>,
-    /// Name that it had before it was moved to the trash.
+    /// Name that it had before it was moved to the trash. A temporary home has had none.
     pub former_name: Option<HomeName>,
     /// Set once the home has lost its owner. A restore from a backup with that user gives it back to her.
     pub lost_owner: Option<LostOwner>,
     /// Revision of the last `home assign`, or at which an open home became bound; 0 if neither has happened.
     pub assignment: Revision,
+    /// [Id](crate::record::Template::id) that its template had when it got the home.
+    #[serde(with = "Since::<3>")]
+    pub template_id: Revision,
 }
 
 /// Last owner of a home, and the name under which she had it.
@@ -97,9 +101,10 @@ impl Home {
         };
         self.user_id = Some(user);
         self.name = owner.home;
-        self.state = match self.former_name {
-            Some(_) => HomeState::Trashed(now),
-            None => HomeState::Persistent,
+        self.state = if self.former_name.is_some() || self.is_trashed() {
+            HomeState::Trashed(now)
+        } else {
+            HomeState::Persistent
         };
     }
 
@@ -120,6 +125,11 @@ impl Home {
     /// Returns true if the home is in the trash.
     pub fn is_trashed(&self) -> bool {
         matches!(self.state, HomeState::Trashed(_))
+    }
+
+    /// Returns true if the home is in the trash, and was not persistent before.
+    pub fn is_discarded(&self) -> bool {
+        self.is_trashed() && self.former_name.is_none()
     }
 
     /// Returns true if the home ends with its session.
@@ -171,7 +181,7 @@ pub enum HomeState {
     Deleting,
     /// Ends with its session. Users see it only as a part of that: it has no events, and no request can name it.
     Temporary,
-    /// Deleted on request at this time. No session can use it, but its owner can get it back.
+    /// Deleted at this time, on request or with its session. No session can use it, but its owner can get it back.
     Trashed(Timestamp),
 }
 

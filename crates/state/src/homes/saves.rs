@@ -126,7 +126,8 @@ impl State {
             .session(&home.session)
             .filter(|session| session.template == home.template);
         let is_wanted = match home.state {
-            HomeState::Persistent | HomeState::Trashed(_) => true,
+            HomeState::Persistent => true,
+            HomeState::Trashed(_) => !home.is_discarded(),
             HomeState::Temporary if session.is_some_and(|session| session.options.is_movable()) => true,
             // A drain saves all homes, because its machine is about to be switched off.
             HomeState::Temporary | HomeState::Expiring { .. } => agent.is_draining(),

@@ -3,6 +3,7 @@
 //! A session waits for at most one command: one for its current agent, start and state ([`waiting_session`]).
 //! Outcomes of all other commands are stale and do not change it.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use arcstr::ArcStr;
@@ -12,6 +13,7 @@ use regent_types::session::SessionState as StateKind;
 use super::lifecycle::{self, EndCause, update};
 use super::requests::wrong_state;
 use super::{exclusive, sleep};
+use crate::commands::delivery::OutcomeDetails;
 use crate::commands::{self, NewCommand, derived_id, was_sent};
 use crate::homes::{self, claim};
 use crate::limits::{SEND_TIMEOUT_MS, SESSION_MARGIN_MS, cut};
@@ -97,12 +99,22 @@ pub(crate) fn completed(
     command: &Command,
     url: Option<&str>,
     metadata: Option<&str>,
-    waits_for: Option<&str>,
+    details: &OutcomeDetails,
 ) {
+    // The stop has deleted an empty home, as if it had been told to.
+    let mut command = Cow::Borrowed(command);
+    if let (&Payload::MeasureHome(id), Some(0)) = (&command.payload, details.home_bytes) {
+        command.to_mut().payload = Payload::RemoveHome(id);
+    }
+    let command = &*command;
+
     let has_ended_copy = command.action == Action::StopSession && confirm_stop(txn, command);
-    advance(txn, command, url, metadata, waits_for);
+    advance(txn, command, url, metadata, details.waits_for.as_deref());
     if let Payload::RemoveHome(id) = command.payload {
         homes::removed_by(txn, id, &command.agent);
+    }
+    if let (&Payload::MeasureHome(id), Some(bytes)) = (&command.payload, details.home_bytes) {
+        homes::discarded::measured(txn, id, bytes);
     }
     if has_ended_copy {
         exclusive::release_if_unused(txn, &command.agent);

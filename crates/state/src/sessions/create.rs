@@ -12,7 +12,7 @@ use super::lifecycle::{self, StartCause};
 use super::placement::Demand;
 use super::requests::{evict, make_room};
 use super::validate::check_tags;
-use super::{placement, quota, resolve};
+use super::{admission, placement, quota, resolve};
 use crate::homes::claim::{self, Claim};
 use crate::limits::{MAX_PLACED_AT_ONCE, MAX_WAITING, MAX_WAITING_EACH};
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
@@ -21,7 +21,6 @@ use crate::record::{
     Choices, Command, Manifest, SecretOwner, Session, SessionHome, SessionOptions, SessionState, Tags,
     Template, User,
 };
-use crate::secrets;
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
 use crate::txn::Txn;
@@ -117,7 +116,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateSession) -> Applied {
         drain_deadline: None,
     };
 
-    secrets::require_all(state, &session)?;
+    admission::require_startable(state, &session, None)?;
     let own_predecessor = replaced.as_deref().filter(|ended| ended.user_id == user.id);
     let home = claim::select(state, &session, user, own_predecessor)?;
     let disk = quota::check_disk(state, user, &session, &home)?;

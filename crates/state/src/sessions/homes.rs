@@ -8,7 +8,7 @@ use regent_types::{AgentId, HomeId, SnapshotName};
 
 use super::lifecycle::EndCause;
 use super::requests::wrong_state;
-use super::{lifecycle, placement, sleep, transfers};
+use super::{admission, lifecycle, placement, sleep, transfers};
 use crate::commands;
 use crate::homes::saves::SavedHome;
 use crate::homes::saves::manifests::Manifest;
@@ -65,6 +65,9 @@ fn revert(txn: &mut Txn<'_>, home: &SavedHome, snapshot: &SnapshotName) -> Resul
 
 /// Ends the program of a session before a revert of its home. The session then waits for its files, or stays asleep.
 fn stop_for_revert(txn: &mut Txn<'_>, session: &Session, snapshot: &SnapshotName) -> Result<(), Rejection> {
+    if session.state.keeps_program() {
+        admission::require_startable(txn.state(), session, session.agent.as_ref())?;
+    }
     match session.agent.clone() {
         Some(_) if session.state.is_restoring() => {}
         _ if session.state.sleep().is_some() => {

@@ -16,7 +16,8 @@
 //!
 //! A session is *movable* if it has `onHostLost: replace` or is exclusive. With `restore`, it leaves a lost machine if it has a
 //! recent save. With `wait`, it stays until a person decides, and so does one that may still write to a shared folder.
-//! A hibernated session that leaves its agent stays asleep.
+//! A hibernated session that leaves its agent stays asleep. A paused one would lose its memory, so it leaves as late as possible:
+//! at its wake ([`leaves_at_wake`]), or at the deadline of a drain. A session that could not start again stays (`admission`).
 //!
 //! This file decides for one session. `drain` in `timers.rs` limits how many sessions of an agent move at a time.
 
@@ -25,6 +26,7 @@ use std::sync::Arc;
 use regent_types::session::SessionState as StateKind;
 use regent_types::{AgentId, Revision};
 
+use super::admission::require_startable;
 use super::exclusive::PreviousAgent;
 use super::lifecycle::{self, EndCause, StartCause};
 use super::loss_policy::{
@@ -38,7 +40,9 @@ use crate::homes::claim::{self, Claim};
 use crate::homes::saves::moves;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::Permission;
-use crate::record::{Action, AfterStop, Agent, Command, CommandState, Lease, Payload, Saves, Session, Sleep};
+use crate::record::{
+    Action, AfterStop, Agent, Command, CommandState, Lease, Payload, Saves, Session, SessionState, Sleep,
+};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
@@ -72,7 +76,9 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
     }
 
     let reason = format!("agent {id} has been offline for its host timeout");
-    restore_elsewhere(txn, id, &reason, is_restored_automatically);
+    restore_elsewhere(txn, id, &reason, |state, session| {
+        is_restored_automatically(state, session) && !outwaits_host_timeout(state, session)
+    });
 
     // Homes stop waiting for a final save if their sessions do. A session that was moving is on another agent already.
     let state = txn.state().clone();
@@ -84,6 +90,7 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
         let can_wait = session.sleeps_without_agent() && !session.options.is_movable();
         gives_up_changes(&state, session)
             && !can_wait
+            && !outwaits_host_timeout(&state, session)
             && !session.state.is_ending()
             && !may_write_to_folder(session)
     });
@@ -94,7 +101,7 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
             && has_room_elsewhere(state, &session);
         let should_move = may_move_without_stop(state, &session) || can_start_elsewhere;
         // An exclusive session stays while its host lease lasts: a machine that still renews the lease is not lost.
-        if should_move && state.lease_of_copy(&session).is_none() {
+        if should_move && state.lease_of_copy(&session).is_none() && !outwaits_host_timeout(state, &session) {
             fail_commands_of(txn, &session, &reason);
             lifecycle::move_away(txn, &session, &reason);
         }
@@ -103,6 +110,33 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
     let agent = mark_lost(txn, id);
     place_exclusive(txn, id, PreviousAgent::MayLeave);
     agent
+}
+
+/// Returns true if a session keeps its program on a lost agent, whatever its policy is. That agent may still return.
+pub(super) fn outwaits_host_timeout(state: &State, session: &Session) -> bool {
+    let is_paused = session.state.sleep() == Some(Sleep::Paused) && !session.waits_for_room();
+    is_paused || could_not_start_again(state, session)
+}
+
+fn could_not_start_again(state: &State, session: &Session) -> bool {
+    session.state.keeps_program() && state.start_refusal(session, None).is_some()
+}
+
+/// Returns true if a session is paused on an agent whose host timeout is over, and its policy moves it from there.
+pub(super) fn leaves_at_wake(state: &State, session: &Session) -> bool {
+    let agent = session.agent.as_ref().and_then(|id| state.agent(id));
+    let is_lost = agent.is_some_and(|agent| agent.is_lost && !agent.is_online());
+    is_lost
+        && session.state.sleep() == Some(Sleep::Paused)
+        && (is_restored_automatically(state, session) || may_move_without_stop(state, session))
+}
+
+/// Takes a session for which [`leaves_at_wake`] holds from its agent.
+pub(super) fn leave_lost_agent(txn: &mut Txn<'_>, session: &Session) {
+    if let Some(agent) = &session.agent {
+        let reason = format!("agent {agent} has been offline for its host timeout");
+        leave_with_last_save(txn, session, agent, &reason);
+    }
 }
 
 /// Lets the sessions with `onHostLost: restore` leave a lost agent.
@@ -140,6 +174,7 @@ pub(crate) fn continue_from_save(txn: &mut Txn<'_>, op: &SessionOperation) -> Ap
             format!("agent {writer} has its files and is online; `regent home revert` goes back to a save");
         return Err(wrong_state(&session, &why));
     }
+    require_startable(txn.state(), &session, None)?;
     leave_with_last_save(
         txn,
         &session,
@@ -204,13 +239,20 @@ pub(crate) fn revoke_lease(txn: &mut Txn<'_>, id: &AgentId, reason: &str) {
     }
 }
 
-/// Takes the exclusive sessions from an agent, except those that are being stopped. Returns false if it has none.
+/// Takes the exclusive sessions from an agent, except those that are being stopped. Those that have had their only run are lost.
+/// Returns false if it has none.
 pub(crate) fn unassign_exclusive(txn: &mut Txn<'_>, id: &AgentId, reason: &str) -> bool {
     let mut sessions = sessions_in(txn, id, |state| !state.is_final());
     sessions.retain(|session| session.options.is_exclusive() && !session.state.is_ending());
     for session in &sessions {
+        let may_have_run =
+            session.state.keeps_program() || matches!(session.state, SessionState::Starting { .. });
         fail_commands_of(txn, session, reason);
-        lifecycle::unassign(txn, Session::clone(session), reason);
+        if may_have_run && !session.options.may_start_elsewhere() {
+            lifecycle::end(txn, Session::clone(session), EndCause::AgentLost, reason);
+        } else {
+            lifecycle::unassign(txn, Session::clone(session), reason);
+        }
     }
     !sessions.is_empty()
 }
@@ -328,7 +370,7 @@ pub(crate) enum DrainStep {
     Prefetch(Arc<Saves>, AgentId),
     /// Stops its program, and then places it again.
     Move,
-    /// Ends it, because the deadline has passed and its files cannot follow it.
+    /// Ends it, because the deadline has passed, and it runs once or its files cannot follow it.
     End,
     /// Takes it from the agent. It stays asleep, and its home moves if it is saved.
     StopHibernated,
@@ -337,11 +379,13 @@ pub(crate) enum DrainStep {
 /// Returns the action that a drain can take at `now`. If a save or restore fails, the session runs on, also after the
 /// deadline.
 pub(crate) fn drain_step(state: &State, session: &Session, agent: &Agent, now: u64) -> Option<DrainStep> {
-    if !agent.is_draining() || session.state.is_ending() {
+    if !agent.is_draining() || session.state.is_ending() || could_not_start_again(state, session) {
         return None;
     }
-    if session.state.sleep().is_some() {
-        return Some(DrainStep::StopHibernated);
+    if let Some(sleep) = session.state.sleep() {
+        let has_time = agent.drain_deadline().is_some_and(|at| now < at.0);
+        let stays_paused = sleep == Sleep::Paused && has_time && !session.waits_for_room();
+        return (!stays_paused).then_some(DrainStep::StopHibernated);
     }
     // The session is falling asleep, or is already leaving.
     if session.state.after_stop() != AfterStop::Start {
@@ -349,6 +393,9 @@ pub(crate) fn drain_step(state: &State, session: &Session, agent: &Agent, now: u
     }
 
     let is_past_deadline = agent.drain_deadline().is_some_and(|at| at.0 <= now);
+    if !session.options.may_start_elsewhere() && !session.state.is_restoring() {
+        return is_past_deadline.then_some(DrainStep::End);
+    }
     let is_movable = session.options.is_movable() || session.state.is_restoring();
     if !is_movable && !is_past_deadline {
         return None;

@@ -64,8 +64,7 @@ pub(super) fn start_generation(
     command: CommandId,
     cause: StartCause<'_>,
 ) -> Arc<Session> {
-    let refusal = exclusion(txn.state(), &session, Some(&agent));
-    if let Some(why) = refusal.or_else(|| secrets::missing(txn.state(), &session)) {
+    if let Some(why) = txn.state().start_refusal(&session, Some(&agent)) {
         return end(txn, session, EndCause::Exited { failed: true }, &why);
     }
     if saves::moves::fetch(txn, &session, &agent) {
@@ -112,6 +111,7 @@ pub(super) fn start_generation(
 
     if matches!(cause, StartCause::Missing) {
         restart::forget_failures(&mut session);
+        restart::count(&mut session);
     }
     if session.options.is_exclusive() {
         exclusive::bind(txn, &mut session, &agent);
@@ -135,16 +135,13 @@ fn restoring(txn: &mut Txn<'_>, mut session: Session, agent: AgentId, cause: Sta
     let saves = txn.state().saves_of_session(&session);
     let is_move = match cause {
         StartCause::Placed => session.restarted,
-        StartCause::Woken(_) => saves.as_ref().is_some_and(|saves| saves.writer != agent),
+        StartCause::Woken(_) => saves.is_some_and(|saves| saves.writer != agent),
         StartCause::Created(_)
         | StartCause::Restarted(_)
         | StartCause::Missing
         | StartCause::MissingAtWake => false,
     };
-    let mut moved = format!("moved to agent {agent} with its home");
-    if saves.is_some_and(|saves| !saves.profile.rules.exclude.is_empty()) {
-        moved.push_str(", except the files that its template does not save");
-    }
+    let moved = format!("moved to agent {agent} with its home");
     let (kind, reason) = match cause {
         StartCause::Created(note) => (EventKind::SessionCreated, note.to_owned()),
         StartCause::Woken(_) if is_move => (EventKind::SessionState, moved),
@@ -163,7 +160,7 @@ fn restoring(txn: &mut Txn<'_>, mut session: Session, agent: AgentId, cause: Sta
 }
 
 /// Handles the exit of a session's program, or a failed start, which has no `report`. The session starts again or ends, by
-/// its restart policy. An exclusive session that ended with its watchdog or its shim always starts again.
+/// its restart policy. One that its platform or its watchdog has ended starts again unless it runs once.
 pub(super) fn exited(
     txn: &mut Txn<'_>,
     mut session: Session,
@@ -186,8 +183,9 @@ pub(super) fn exited(
         history.reset_backoff();
     }
     let was_fenced = session.options.is_exclusive() && matches!(exit, Some(Exit::Fenced | Exit::Unknown));
-    let decision = if was_fenced || exit == Some(Exit::Evicted) {
-        // The program has not ended by itself, so its restart policy does not apply.
+    let was_interrupted = was_fenced || exit == Some(Exit::Evicted);
+    let decision = if was_interrupted && session.options.may_start_elsewhere() {
+        // The program has not ended by itself, so this is no failure.
         restart::Decision::After(restart_backoff(history.restarts_in_a_row))
     } else if exit == Some(Exit::OutOfDisk) {
         // The files that took the disk space are still there, so a restart would fail again.
@@ -236,6 +234,25 @@ pub(super) fn exited(
             end(txn, session, EndCause::Exited { failed }, reason);
         }
     }
+}
+
+/// Ends a session that runs once, after its agent has lost the program without seeing its exit.
+pub(super) fn vanished(txn: &mut Txn<'_>, mut session: Session, agent: &AgentId) {
+    restart::set_exit(&mut session, Exit::Unknown);
+    let reason = format!("agent {agent} no longer has its program; `restart: never` allows no second run");
+    end(txn, session, EndCause::Exited { failed: true }, &reason);
+}
+
+/// Gives a lost session the exit that its agent reports later.
+pub(super) fn exited_while_lost(txn: &mut Txn<'_>, mut session: Session, exit: Exit, reason: &str) {
+    let at = txn.now();
+    let state = if exit == Exit::Code(0) {
+        SessionState::Terminated { at, command: None }
+    } else {
+        SessionState::Failed { at }
+    };
+    restart::set_exit(&mut session, exit);
+    enter(txn, session, state, reason);
 }
 
 /// Ends a session. It keeps its files unless it was deleted.
@@ -304,6 +321,12 @@ pub(super) fn unassign(txn: &mut Txn<'_>, mut session: Session, reason: &str) ->
             is_wanted: next == AfterStop::Wake,
         };
         return enter(txn, session, state, reason);
+    }
+    if matches!(
+        session.state,
+        SessionState::Running { .. } | SessionState::Moving { .. }
+    ) {
+        restart::count(&mut session);
     }
     set_state(
         txn,

@@ -6,6 +6,7 @@
 use regent_types::next_action::{NextAction, NextRequest};
 use regent_types::{CommandId, Time, TokenId};
 
+use super::hosts::{leaves_at_wake, outwaits_host_timeout};
 use super::loss_policy::{is_restored_automatically, may_move_without_stop, may_write_to_folder};
 use super::requests::SessionOperation;
 use super::update::UpdateSession;
@@ -36,6 +37,10 @@ impl State {
             return None;
         } else if session.state.is_final() {
             advisor.after_end()
+        } else if leaves_at_wake(self, session) && advisor.attempt(NextRequest::Wake).is_ok() {
+            let text = "Its programs are paused on a machine that is offline. They continue if that returns. \
+                        A wake ends them, and starts it on another machine.";
+            (NextRequest::Wake, text.to_owned())
         } else if let Some(agent) = advisor.awaited_agent() {
             advisor.without_machine(agent)
         } else if matches!(session.state, SessionState::Hibernated { is_wanted: false, .. }) {
@@ -84,7 +89,8 @@ impl Advisor<'_> {
     fn without_machine(&self, agent: &Agent) -> (NextRequest, String) {
         let Self { state, session, .. } = self;
         let may_move = is_restored_automatically(state, session) || may_move_without_stop(state, session);
-        let moves_at = if may_move && !state.replacement_is_paused() {
+        let moves_at = if may_move && !outwaits_host_timeout(state, session) && !state.replacement_is_paused()
+        {
             agent.host_lost_at()
         } else {
             None

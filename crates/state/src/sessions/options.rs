@@ -110,6 +110,9 @@ pub struct SessionOptions {
     /// Variables from secrets of its template, without those that its creator has replaced.
     #[serde(with = "Since::<2>")]
     pub template_secrets: SecretReferences,
+    /// [Id](crate::record::Template::id) of its template.
+    #[serde(with = "Since::<3>")]
+    pub template_id: Revision,
 }
 
 impl SessionOptions {
@@ -128,9 +131,24 @@ impl SessionOptions {
         self.home.is_some()
     }
 
+    /// Returns true if a session with these options may get the files of one with the `old` options and the same template name.
+    pub(crate) fn may_take_files_of(&self, old: &Self) -> bool {
+        self.lock_id == old.lock_id && (!old.binds_home || self.template_id == old.template_id)
+    }
+
     /// Returns true if the session moves to another agent when its own is lost or drained.
     pub fn is_movable(&self) -> bool {
         self.on_host_lost == Some(HostLostPolicy::Replace) || self.is_exclusive()
+    }
+
+    /// Returns true if the session has asked for `restart: never`. Only a request or its `onHostLost` then starts it again.
+    pub fn runs_once(&self) -> bool {
+        self.restart == Some(RestartPolicy::Never)
+    }
+
+    /// Returns true if the program may be interrupted and started on another agent without a request.
+    pub fn may_start_elsewhere(&self) -> bool {
+        !self.runs_once() || self.on_host_lost == Some(HostLostPolicy::Replace)
     }
 
     /// Returns true if at most one copy of the session may run.

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use regent_types::AgentId;
 
-use self::obstacle::{Obstacle, incompatibility, mismatch, missing_capacity, unsuitability};
+use self::obstacle::{Obstacle, incompatibility, mismatch, missing_capacity, other_folder, unsuitability};
 use super::exclusive::PreviousAgent;
 use super::{loss_policy, quota};
 use crate::homes::claim::{Claim, Place};
@@ -134,6 +134,9 @@ pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<
         let is_confined = matches!(demand.home, Claim::Recorded(home) if confinement(state, home).is_some());
         // A wake would take room elsewhere, and wait there for files that do not come.
         let is_held_back = demand.session.state.sleep().is_some() && !is_final && is_save_failing(&saves);
+        if let Some(why) = unsaved_files_keep(state, demand, &saves) {
+            return Err(vec![(saves.writer.clone(), why)]);
+        }
         if can_follow && !is_confined && !is_held_back {
             return choose_target(state, demand, &saves);
         }
@@ -148,6 +151,31 @@ pub(super) fn choose(state: &State, demand: &Demand<'_>) -> Result<AgentId, Vec<
         return choose_among(state, demand, &|_| true);
     }
     choose_among(state, demand, &|agent| place.includes(agent)).map_err(|reasons| explain(place, reasons))
+}
+
+/// Returns why a session must not move: its last save lacks files, and its agent lacks nothing but room or a constraint.
+fn unsaved_files_keep(state: &State, demand: &Demand<'_>, saves: &Saves) -> Option<String> {
+    let is_partial = saves.history.latest.as_ref().is_some_and(|save| save.is_partial);
+    if !is_partial || !saves.is_ready_on(&saves.writer) {
+        return None;
+    }
+    let writer = state.agent(&saves.writer)?;
+    if !writer.is_online() || !writer.is_in_service() || writer.is_broken() || writer.is_shutting_down {
+        return None;
+    }
+    let obstacle = obstacle(state, writer, demand)?;
+    Some(format!(
+        "{obstacle}. The home cannot leave it, because no save has these files: {}",
+        saves.history.skipped
+    ))
+}
+
+/// Returns why a session that waits for its home on another agent must not get it. The final save can reveal that.
+pub(super) fn unsaved_files_keep_waiting(state: &State, session: &Session, saves: &Saves) -> Option<String> {
+    if session.agent.as_ref() == Some(&saves.writer) {
+        return None;
+    }
+    unsaved_files_keep(state, &Demand::new(session, &Claim::of(state, session)), saves)
 }
 
 /// Returns an agent that can restore the home of a session, preferably the current target. Agents with failing restores take
@@ -231,7 +259,9 @@ pub(super) fn choose_for_home(state: &State, home: &SavedHome) -> Option<AgentId
         if !is_allowed || !can_restore(agent, saves, !home.record.is_temporary()) {
             return false;
         }
-        let why = unsuitability(state, agent, placement).or_else(|| incompatibility(agent, *needs));
+        let why = unsuitability(state, agent, placement)
+            .or_else(|| other_folder(agent, state.agent(&saves.writer)?, placement))
+            .or_else(|| incompatibility(agent, *needs));
         if agent.id == saves.writer {
             // The writer may keep its home although it is cordoned or low on disk space.
             matches!(why, None | Some(Obstacle::Cordoned))
@@ -475,8 +505,10 @@ fn obstacle<'a>(state: &State, agent: &'a Agent, demand: &Demand<'a>) -> Option<
         }
         other => other,
     };
+    let previous = demand.home.place().and_then(|place| state.agent(place.agent));
     unsuitable
-        .or_else(|| missing_disk(agent, demand))
+        .or_else(|| other_folder(agent, previous?, placement))
+        .or_else(|| missing_disk(state, agent, demand))
         .or_else(|| incompatibility(agent, session.manifest.needs))
         .or_else(|| missing_watchdog(state, agent, &session.options))
         .or_else(|| missing_storage(state, agent, demand))
@@ -531,15 +563,16 @@ fn is_promised(state: &State, agent: &Agent, session: &Session) -> bool {
     })
 }
 
-/// An agent that is low on disk space takes no new homes. An agent of `StreamSpace` cannot enforce a disk limit.
-fn missing_disk(agent: &Agent, demand: &Demand<'_>) -> Option<Obstacle<'static>> {
+/// An agent that is low on disk space takes no new homes, unless its trash can give way. An agent of `StreamSpace` cannot enforce
+/// a disk limit.
+fn missing_disk(state: &State, agent: &Agent, demand: &Demand<'_>) -> Option<Obstacle<'static>> {
     let has_files = || {
         demand
             .home
             .place()
             .is_some_and(|place| place.is_binding && place.includes(agent))
     };
-    if agent.problem().is_some() && !has_files() {
+    if agent.problem().is_some() && !has_files() && !state.is_freeing_disk(&agent.id) {
         return Some(Obstacle::LowOnDisk);
     }
     (demand.session.options.disk.is_some() && agent.is_streamspace())

@@ -95,7 +95,7 @@ fn disk_of_session(session: &Session) -> u64 {
 
 /// A home counts with the part of its size that its session does not cover.
 fn disk_of_home(state: &State, home: &Home) -> u64 {
-    if home.state == HomeState::Deleting || state.is_only_in_stores(home) {
+    if home.state == HomeState::Deleting || home.is_discarded() || state.is_only_in_stores(home) {
         return 0;
     }
     let covered = state

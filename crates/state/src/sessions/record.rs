@@ -536,6 +536,23 @@ impl SessionState {
         matches!(self, Self::Running { .. })
     }
 
+    /// Returns true if a program exists that is meant to continue: it runs, or is paused.
+    pub(crate) fn keeps_program(&self) -> bool {
+        matches!(
+            self,
+            Self::Running { .. }
+                | Self::Hibernating { .. }
+                | Self::Hibernated {
+                    sleep: Sleep::Paused,
+                    ..
+                }
+                | Self::Waking {
+                    from: Some(Sleep::Paused),
+                    ..
+                }
+        )
+    }
+
     /// Returns the condition of the program if the session is hibernated.
     pub fn sleep(&self) -> Option<Sleep> {
         if let Self::Hibernated { sleep, .. } = self {

@@ -8,17 +8,16 @@ use serde::{Deserialize, Serialize};
 use super::lifecycle::{self, EndCause, StartCause};
 use super::placement::Demand;
 use super::validate::{check_span, check_tags};
-use super::{eviction, exclusive, placement, quota, resolve};
+use super::{admission, eviction, exclusive, placement, quota, resolve};
 use crate::commands::{self, NewCommand};
 use crate::homes::claim::{self, Claim};
 use crate::limits::MAX_GROUP_NAME;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
-use crate::policy::{Permission, exclusion};
+use crate::policy::Permission;
 use crate::record::{
     Action, AfterStop, Audience, Command, CommandState, Payload, Session, SessionOptions, SessionState,
     Sleep, Tags, User,
 };
-use crate::secrets;
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
 use crate::txn::Txn;
@@ -50,7 +49,7 @@ pub struct SessionOperation {
     pub reason: String,
     /// Reject if the session has changed since this revision. Set by reconcilers.
     pub if_match: Option<Revision>,
-    /// A restart gets a new home.
+    /// A restart gets a new home. A deletion erases a temporary home, which otherwise goes to the trash.
     pub empty_home: bool,
     /// Id that the session must have. A later session of the same name then counts as not found.
     pub id: Option<SessionId>,
@@ -169,8 +168,7 @@ pub(crate) fn restart(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     let mut session = Session::clone(&session);
     let is_manual = !txn.may(Permission::ActAsCluster);
     if is_manual {
-        require_admitted(txn.state(), &session, Some(&agent))?;
-        secrets::require_all(txn.state(), &session)?;
+        admission::require_startable(txn.state(), &session, Some(&agent))?;
         if txn.state().agent(&agent).is_some_and(|agent| agent.is_broken()) {
             return Err(wrong_state(
                 &session,
@@ -249,15 +247,6 @@ fn cancel_wait(txn: &mut Txn<'_>, session: &Session) {
     }
 }
 
-/// Rejects a request for a start that would end the session, because its owner has lost access.
-pub(super) fn require_admitted(
-    state: &State,
-    session: &Session,
-    agent: Option<&AgentId>,
-) -> Result<(), Rejection> {
-    exclusion(state, session, agent).map_or(Ok(()), |why| Err(Rejection::Forbidden(why)))
-}
-
 /// Rejects the restart of a session that was deleted or is changing its state, or that needs more than its quota has.
 pub(super) fn require_restartable(
     txn: &Txn<'_>,
@@ -312,7 +301,7 @@ pub(super) fn find_room(state: &State, session: &Session, home: &Claim) -> Resul
     })
 }
 
-/// Ends a session and deletes its temporary home. Idempotent: later calls return the stop command of the first one.
+/// Ends a session and gives up its temporary home. Idempotent: later calls return the stop command of the first one.
 pub(crate) fn delete(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     stop(txn, op, Ending::Delete)
 }
@@ -326,6 +315,11 @@ fn stop(txn: &mut Txn<'_>, op: &SessionOperation, ending: Ending) -> Applied {
     let mut session = find_target(txn, op, |session| Permission::DeleteSession(session))?;
     let is_deletion = ending == Ending::Delete;
     let is_new_deletion = is_deletion && !session.is_deleted;
+
+    if is_new_deletion && op.empty_home && session.has_temporary_files() {
+        let options = Arc::make_mut(&mut Arc::make_mut(&mut session).options);
+        options.chosen.persistent_home = Some(false);
+    }
 
     // An ended session only needs a cleanup. A repeated deletion cleans up again while an exclusive copy may still run, because
     // a completed stop proves its end.

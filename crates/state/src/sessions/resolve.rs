@@ -12,7 +12,9 @@ use regent_types::{Cpu, Memory};
 use super::validate::{check_exclusive, check_span};
 use crate::outcome::Rejection;
 use crate::policy::{may_use_size, may_write};
-use crate::record::{Choices, Placement, Resources, Session, SessionOptions, Size, Template, User, Writers};
+use crate::record::{
+    Choices, Placement, Resources, RestartPolicy, Session, SessionOptions, Size, Template, User, Writers,
+};
 use crate::state::State;
 
 impl State {
@@ -99,6 +101,13 @@ fn defaults(template: &Template, owner: &User, chosen: &Choices) -> SessionOptio
     let writes_as_member = writable_folders
         .iter()
         .any(|name| settings.folders.get(name) != Some(&Writers::All));
+    // A creator who asks for one run does not get a second one from the template.
+    let on_host_lost = match chosen.restart {
+        Some(RestartPolicy::Never) => chosen.on_host_lost,
+        Some(RestartPolicy::OnFailure | RestartPolicy::Always) | None => {
+            chosen.on_host_lost.or(settings.on_host_lost)
+        }
+    };
     let own = &chosen.program;
     let mut template_secrets = settings.secrets.clone();
     template_secrets.retain(|variable, _| !own.env.contains(variable) && !own.secrets.contains_key(variable));
@@ -118,7 +127,7 @@ fn defaults(template: &Template, owner: &User, chosen: &Choices) -> SessionOptio
         placement: settings.placement.clone(),
         restart: chosen.restart.or(settings.restart),
         max_restarts: chosen.max_restarts.or(settings.max_restarts),
-        on_host_lost: chosen.on_host_lost.or(settings.on_host_lost),
+        on_host_lost,
         home,
         exclusive: chosen.exclusive.unwrap_or(settings.exclusive),
         shared_with: None,
@@ -128,6 +137,7 @@ fn defaults(template: &Template, owner: &User, chosen: &Choices) -> SessionOptio
         binds_home: template.binds_homes(),
         disk: settings.disk,
         template_secrets,
+        template_id: template.id,
     }
 }
 

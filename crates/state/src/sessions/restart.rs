@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::limits::{DEFAULT_MAX_RESTARTS, RESTART_RESET_MS, restart_backoff};
-use crate::record::{History, RestartPolicy, Session, SessionOptions, SessionState, Timestamp};
+use crate::record::{Exit, History, RestartPolicy, Session, SessionOptions, SessionState, Timestamp};
 
 /// Consequence of an exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +56,16 @@ pub(super) fn forget_failures(session: &mut Session) {
     if let Some(history) = &mut session.history {
         Arc::make_mut(history).reset_backoff();
     }
+}
+
+/// Counts a new start of a program that has not exited by itself. It does not count against `maxRestarts`.
+pub(super) fn count(session: &mut Session) {
+    let history = Arc::make_mut(session.history.get_or_insert_default());
+    history.restarts = history.restarts.saturating_add(1);
+}
+
+pub(super) fn set_exit(session: &mut Session, exit: Exit) {
+    Arc::make_mut(session.history.get_or_insert_default()).exit = Some(exit);
 }
 
 #[cfg(test)]

@@ -16,14 +16,15 @@ use std::sync::Arc;
 
 use regent_types::CommandId;
 
+use super::admission::{require_admitted, require_startable};
 use super::create::check_waiting_limits;
-use super::requests::{SessionOperation, find_target, queue, require_admitted, wrong_state};
+use super::hosts::{self, DrainStep};
+use super::requests::{SessionOperation, find_target, queue, wrong_state};
 use super::{lifecycle, placement, quota};
 use crate::commands;
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::record::{Action, AfterStop, Command, Isolation, Session, SessionState, SessionTimer, Sleep};
-use crate::secrets;
 use crate::state::State;
 use crate::txn::Txn;
 
@@ -51,6 +52,11 @@ pub(crate) fn hibernate(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     else {
         return Err(wrong_state(&session, "only a running session can hibernate"));
     };
+    // The idle timeout is a deadline of the session itself.
+    let ends_program = session.options.is_exclusive() || method(txn.state(), &session) == Sleep::Stopped;
+    if ends_program && !txn.may(Permission::ActAsCluster) {
+        require_startable(txn.state(), &session, Some(&agent))?;
+    }
     let session = if session.options.is_exclusive() {
         lifecycle::moving(
             txn,
@@ -75,23 +81,31 @@ pub(crate) fn wake(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
         return Err(wrong_state(&session, "only a hibernated session can wake"));
     }
     state.require_absent::<Command>(&op.command)?;
-    require_admitted(state, &session, session.agent.as_ref())?;
-    if session.state.sleep() == Some(Sleep::Stopped) {
-        secrets::require_all(state, &session)?;
+    let leaves_lost_agent = hosts::leaves_at_wake(state, &session);
+    if leaves_lost_agent || session.state.sleep() == Some(Sleep::Stopped) {
+        require_startable(state, &session, session.agent.as_ref())?;
+    } else {
+        require_admitted(state, &session, session.agent.as_ref())?;
     }
     if session.waits_for_room() {
         return Ok(outcome(txn, session, op));
     }
     quota::check_growth(state, &session)?;
 
-    let session = match placement::choose_for_wake(state, &session) {
-        Ok(agent) => lifecycle::wake_on(txn, &session, agent, op.command.clone(), &op.reason),
-        Err(reason) => {
-            if let Some(owner) = state.owner_of(&session) {
-                check_waiting_limits(state, owner)?;
-            }
-            lifecycle::wait_for_room(txn, Session::clone(&session), &reason)
+    let placed = placement::choose_for_wake(state, &session);
+    if (placed.is_err() || leaves_lost_agent)
+        && let Some(owner) = state.owner_of(&session)
+    {
+        check_waiting_limits(state, owner)?;
+    }
+    let session = match placed {
+        _ if leaves_lost_agent => {
+            let session = lifecycle::wait_for_room(txn, Session::clone(&session), &op.reason);
+            hosts::leave_lost_agent(txn, &session);
+            txn.state().require::<Session>(&session.name)?.clone()
         }
+        Ok(agent) => lifecycle::wake_on(txn, &session, agent, op.command.clone(), &op.reason),
+        Err(reason) => lifecycle::wait_for_room(txn, Session::clone(&session), &reason),
     };
     Ok(outcome(txn, session, op))
 }
@@ -102,15 +116,18 @@ pub(crate) fn needs_placement(state: &State, session: &Session) -> bool {
         return false;
     };
     let is_in_place = |agent| sleep == Sleep::Paused || lifecycle::can_resume_stopped(state, session, &agent);
-    session.waits_for_room() || !placement::choose_for_wake(state, session).is_ok_and(is_in_place)
+    session.waits_for_room()
+        || hosts::leaves_at_wake(state, session)
+        || !placement::choose_for_wake(state, session).is_ok_and(is_in_place)
 }
 
-/// Takes a hibernated session from its agent. Stale unless its pause is over or its agent is being drained.
+/// Takes a hibernated session from its agent. Stale unless its pause is over, or a drain needs that now.
 pub(crate) fn stop(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
     let session = find_target(txn, op, |_| Permission::ActAsCluster)?;
     txn.state().require_absent::<Command>(&op.command)?;
     let agent = session.agent.as_ref().and_then(|id| txn.state().agent(id));
-    let is_drained = session.state.sleep().is_some() && agent.is_some_and(|agent| agent.is_draining());
+    let step = agent.and_then(|agent| hosts::drain_step(txn.state(), &session, agent, txn.now().0));
+    let is_drained = matches!(step, Some(DrainStep::StopHibernated));
     let is_over = SessionTimer::Stop
         .due_at(&session)
         .is_some_and(|at| at <= txn.now().0);
@@ -140,18 +157,23 @@ fn outcome(txn: &Txn<'_>, session: Arc<Session>, op: &SessionOperation) -> Outco
     Outcome::SessionAction { session, command }
 }
 
-/// Records that the agent of a session has hibernated it.
-pub(super) fn confirm(txn: &mut Txn<'_>, session: Session, reason: &str) {
-    let agent = session.agent.as_ref().and_then(|id| txn.state().agent(id));
+/// Returns the way in which its agent hibernates a session.
+fn method(state: &State, session: &Session) -> Sleep {
+    let agent = session.agent.as_ref().and_then(|id| state.agent(id));
     let wanted = session.manifest.needs.sleep;
-    let sleep = match agent {
+    match agent {
         // Their pods cannot be frozen.
         Some(agent) if agent.runs_pods() || agent.is_streamspace() => Sleep::Stopped,
         Some(agent) if agent.capabilities.isolation == Some(Isolation::Container) => {
             wanted.unwrap_or(Sleep::Stopped)
         }
         Some(_) | None => wanted.unwrap_or(Sleep::Paused),
-    };
+    }
+}
+
+/// Records that the agent of a session has hibernated it.
+pub(super) fn confirm(txn: &mut Txn<'_>, session: Session, reason: &str) {
+    let sleep = method(txn.state(), &session);
     match session.agent.clone() {
         // An operator has paused its container by hand.
         Some(agent) if session.options.is_exclusive() => {

@@ -7,7 +7,7 @@ use super::{lifecycle, placement};
 use crate::commands::{self, NewCommand};
 use crate::homes;
 use crate::limits::MAX_QUEUE;
-use crate::record::{Action, Session};
+use crate::record::{Action, Session, SessionState};
 use crate::state::State;
 use crate::txn::Txn;
 
@@ -48,6 +48,15 @@ pub(super) fn stop_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSe
             return lifecycle::running(txn, session, "", report.waits_for.as_deref());
         }
         if !runs && !session.is_deleted {
+            let is_lost_here = matches!(session.state, SessionState::Lost { command: None, .. })
+                && session.agent.as_ref() == Some(agent);
+            if let Some(exit) = report.exit
+                && is_lost_here
+                && session.options.runs_once()
+                && report.start.is_last_of(session)
+            {
+                lifecycle::exited_while_lost(txn, Session::clone(session), exit, &report.reason);
+            }
             return;
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Commands need no reconciliation: those of an earlier connection are sent again (`State::deliverable`), and the agent
 //! recognizes duplicates. Sessions that both sides know are adopted. Sessions that the agent has lost are started
-//! again; an exclusive one first waits for the expiry of the host lease. Sessions that only the agent knows are stopped.
+//! again, unless they run once; an exclusive one first waits for the expiry of the host lease. Sessions that only the agent knows are stopped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -213,6 +213,13 @@ fn replace_unknown_start(txn: &mut Txn<'_>, session: &Session, ids: &mut Ids) {
 
 /// Handles a session that its agent should have but did not report.
 fn recover(txn: &mut Txn<'_>, session: &Session, agent: &AgentId, ids: &mut Ids) {
+    if session.options.runs_once() && session.state.keeps_program() {
+        for action in [Action::HibernateSession, Action::WakeSession] {
+            fail_command(txn, session, &action);
+        }
+        return lifecycle::vanished(txn, session.clone(), agent);
+    }
+
     let mut start_again = |txn: &mut Txn<'_>, cause| {
         let id = ids.next(txn);
         lifecycle::start_generation(txn, session.clone(), agent.clone(), id, cause);

@@ -166,6 +166,12 @@ fn step_for_waiting(state: &State, saves: &Saves, session: &Arc<Session>) -> Opt
         }
     }
 
+    if let Some(reason) = placement::unsaved_files_keep_waiting(state, session, saves) {
+        return Some(Step::Place {
+            session: session.clone(),
+            reason,
+        });
+    }
     if saves.history.latest.is_none() && saves.is_final() {
         return Some(Step::Place {
             session: session.clone(),
@@ -261,7 +267,9 @@ impl State {
     pub fn unsaved_homes(&self, agent: &AgentId) -> usize {
         let recorded = self
             .homes_of_agent(agent)
-            .filter(|home| home.storage.is_none() && home.state != HomeState::Deleting)
+            .filter(|home| {
+                home.storage.is_none() && home.state != HomeState::Deleting && !home.is_discarded()
+            })
             .filter(|home| self.saves_of(home).is_none_or(|saves| !saves.is_enabled()));
         let unrecorded = self
             .sessions_of_agent(agent)

@@ -10,12 +10,11 @@ use serde::{Deserialize, Serialize};
 
 use super::create::require_template;
 use super::requests::{self, SessionOperation, wrong_state};
-use super::{quota, resolve};
+use super::{admission, quota, resolve};
 use crate::homes::claim;
 use crate::outcome::{Applied, Rejection, check_revision};
 use crate::policy::{Permission, may_use_size};
 use crate::record::{Choices, Manifest, OwnProgram, Resources, Session, SessionOptions, Template, User};
-use crate::secrets;
 use crate::txn::Txn;
 
 /// Arguments of [`Operation::UpdateSession`](crate::Operation::UpdateSession).
@@ -65,8 +64,7 @@ pub(crate) fn update(txn: &mut Txn<'_>, op: &UpdateSession) -> Applied {
     let home = claim::select_again(state, &session, is_empty)?;
     Arc::make_mut(&mut session.options).disk = quota::check_disk(state, owner, &session, &home)?;
     let agent = requests::find_room(state, &session, &home)?;
-    requests::require_admitted(state, &session, Some(&agent))?;
-    secrets::require_all(state, &session)?;
+    admission::require_startable(state, &session, Some(&agent))?;
     requests::make_room(txn, &session)?;
 
     requests::count_manual_restart(&mut session);
@@ -116,7 +114,7 @@ fn choices(session: &Session, op: &UpdateSession, template: &Template, owner: &U
 /// Rejects the changes that a session cannot make.
 fn check_same_kind(old: &Session, new: &SessionOptions) -> Result<(), Rejection> {
     // Secrets must not leave a locked template, and files that a user has prepared must not enter one.
-    let change = if new.lock_id != old.options.lock_id {
+    let change = if !new.may_take_files_of(&old.options) {
         "has changed `allowExec`, or was created anew"
     } else if new.exclusive != old.options.exclusive {
         "has changed `exclusive`"

@@ -6,6 +6,7 @@
 //! A change set stores its records in another order than the rules have written them. So a unique value, such as a name, can
 //! reach its new record before it has left the old one.
 
+mod discarded;
 pub(crate) mod load;
 
 use arcstr::ArcStr;
@@ -17,6 +18,7 @@ use regent_types::{
     TokenId, UserId,
 };
 
+use self::discarded::Discarded;
 use self::load::Load;
 use crate::record::{
     Agent, ApiToken, Candidate, Command, CommandState, Home, Lease, Origin, OriginPosition, Saves, Session,
@@ -95,6 +97,7 @@ pub(crate) struct Indexes {
     pub(crate) homes_of_user: OrdMap<UserId, OrdMap<HomeName, HomeId>>,
     pub(crate) homes_of_agent: OrdMap<AgentId, OrdSet<HomeId>>,
     pub(crate) home_expiry: OrdSet<(Timestamp, HomeId)>,
+    pub(crate) discarded: Discarded,
     /// Saves by each agent that has a copy, or is getting one.
     pub(crate) saves_of_agent: OrdMap<AgentId, OrdSet<HomeId>>,
     /// Summed sizes of the homes that each agent is getting, in bytes.
@@ -171,6 +174,7 @@ impl Indexes {
     }
 
     pub(super) fn change_home(&mut self, old: Option<&Home>, new: Option<&Home>) {
+        self.discarded.change(old, new);
         if let Some((old, user)) = old.and_then(|old| Some((old, old.user_id?)))
             && self
                 .homes_of_user

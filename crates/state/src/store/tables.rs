@@ -326,6 +326,8 @@ event_kinds! {
     SecretSet = "secret.set",
     #[serde(serialize_with = "Since::<2>::unit_variant")]
     SecretDeleted = "secret.deleted" removal,
+    #[serde(serialize_with = "Since::<3>::unit_variant")]
+    ClusterAccountsConfirmed = "cluster.accounts_confirmed",
 }
 
 impl AnyRecord {

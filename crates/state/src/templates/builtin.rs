@@ -34,6 +34,7 @@ pub(crate) fn templates(now: Timestamp) -> [Template; 3] {
         version: Revision(0),
         settings: TemplateSettings::default(),
         first_lock: None,
+        id: Revision(0),
     };
     [
         template("demo", DEMO, 100, 64 << 20),

@@ -37,6 +37,9 @@ pub struct Template {
     pub settings: TemplateSettings,
     /// Revision at which it first had `allowExec: false`. Tells it from a deleted template of that name, which had other secrets.
     pub first_lock: Option<Revision>,
+    /// Revision of its creation, or 0 if that was below feature level 3. Tells it from a deleted template of that name.
+    #[serde(with = "Since::<3>")]
+    pub id: Revision,
 }
 
 impl Template {
@@ -114,7 +117,7 @@ pub struct TemplateSettings {
     pub on_host_lost: Option<HostLostPolicy>,
     /// See [`SessionOptions`](crate::record::SessionOptions).
     pub exclusive: bool,
-    /// Users and groups that may use the template, besides operators [default: all].
+    /// Users and groups that may use the template, besides operators [default: all]. It can be empty.
     pub allowed: Option<Audience>,
     /// True with `allowExec: false`: owners may neither start programs in their sessions nor copy files.
     pub forbids_exec: bool,
@@ -179,10 +182,18 @@ pub enum Writers {
 /// Manifest of a template or session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// JSON text for the API and for agents. Rules never parse it, because they run one at a time.
+    /// JSON text for the API and for agents. Placement never parses it, because rules run one at a time.
     pub text: ArcStr,
     /// Parts of the text on which placement depends.
     pub needs: Needs,
+}
+
+impl Manifest {
+    /// Returns the settings as they were written, so that rules can tell an explicit value from a default.
+    pub(crate) fn spec(&self) -> ManifestSpec {
+        let parsed = serde_json::from_str::<regent_types::template::Manifest>(&self.text);
+        parsed.map(|manifest| manifest.spec).unwrap_or_default()
+    }
 }
 
 /// Abilities that a manifest needs from an agent.

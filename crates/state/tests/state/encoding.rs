@@ -130,6 +130,11 @@ refuse-copy dev3 boots=b,a
 raise-level 2
 secret key
 delete-secret key
+raise-level 3
+free-disk dev3 1Gi
+folder-ids dev3 ids=team:1
+confirm-accounts
+change-quota user=admin memory=1Gi
 ";
 
 #[test]

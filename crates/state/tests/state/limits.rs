@@ -159,6 +159,7 @@ fn connect(state: &mut State, sessions: impl Iterator<Item = String>) {
         labels: Labels::new(),
         allowed_users: None,
         allowed_groups: None,
+        allows_all: false,
         senders: Some(Audience::new(
             ["alice", "bob"].map(|name| UserName::new(name).unwrap()),
             [],

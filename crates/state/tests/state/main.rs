@@ -2,7 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only in test functions")]
 
+mod access_lists;
+mod discarded;
 mod encoding;
+mod folders;
 mod harness;
 mod home_templates;
 mod large_changes;
@@ -11,6 +14,7 @@ mod limits;
 mod logins;
 mod names;
 mod next_action;
+mod one_run;
 mod origins;
 mod properties;
 mod reservations;
@@ -21,4 +25,5 @@ mod secrets;
 mod set_up;
 mod sizes;
 mod sleep;
+mod stops;
 mod story;

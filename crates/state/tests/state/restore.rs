@@ -224,7 +224,7 @@ fn transitional_sessions_are_settled_by_a_restore() {
     restored::check(&world.state, world.now, true);
     let confirmed = RestorePlan {
         old_cluster_is_dead: true,
-        keep_tokens: true,
+        kept_tokens: regent_state::KeptTokens::All,
         ..plan(world.now)
     };
     let new = world.state.restored_as(&confirmed).unwrap();

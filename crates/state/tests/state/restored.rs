@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use regent_state::record::{CommandState, Subject};
-use regent_state::{EventKind, RestorePlan, State};
+use regent_state::{EventKind, KeptTokens, RestorePlan, State};
 use regent_types::{ClusterId, NodeId, Revision, TokenId};
 
 use super::harness::world::{bytes, decode};
@@ -18,7 +18,8 @@ pub(crate) fn plan(at: u64) -> RestorePlan {
         http: "http://10.0.0.7:8000".to_owned(),
         at,
         above: Revision(0),
-        keep_tokens: false,
+        kept_tokens: KeptTokens::None,
+        is_backup: false,
         old_cluster_is_dead: false,
         admin_token: Some((TokenId::new("fresh").unwrap(), [9; 32])),
         recovery_key: None,
@@ -28,7 +29,11 @@ pub(crate) fn plan(at: u64) -> RestorePlan {
 /// Restores a state and checks everything that does not depend on the story.
 pub(crate) fn check(old: &State, at: u64, keep_tokens: bool) {
     let plan = RestorePlan {
-        keep_tokens,
+        kept_tokens: if keep_tokens {
+            KeptTokens::All
+        } else {
+            KeptTokens::None
+        },
         ..plan(at)
     };
     let new = old.restored_as(&plan).unwrap();

@@ -119,13 +119,14 @@ fn new_size_replaces_own_amounts() {
 #[test]
 fn refused_update_leaves_the_session_running() {
     check(
-        "create s template=menu user=bob
+        r#"create s template=menu user=bob
          update s -> wait until that has finished
          obey a
          as=alice update s -> rejected
          update s size=large -> Forbidden
          update s memory=11 -> size small has at most
          update s based-on=1 -> rejected
+         template menu sizes=small,memory:10
          template menu memory=101
          update s -> NoAgents
          quota bob memory=50 disk=1Gi
@@ -140,11 +141,11 @@ fn refused_update_leaves_the_session_running() {
          update s -> older than its maximum duration
          template menu memory=10 groups=lab
          update s -> is reserved
-         template menu memory=10 no-exec
+         template menu memory=10 no-exec spec={"allowAll":true}
          update s -> has changed `allowExec`
          delete-template menu
          update s -> NotFound
-         sessions -> s running on a, generation 1",
+         sessions -> s running on a, generation 1"#,
     );
 }
 

@@ -258,7 +258,7 @@ fn failing_save_keeps_a_wake_on_its_agent() {
 #[test]
 fn session_leaves_a_lost_machine_asleep() {
     for (options, loss) in [
-        ("pauses restore", "host-timeout"),
+        ("stops restore", "host-timeout"),
         ("stops replace", "host-timeout"),
         ("stops", "lost"),
     ] {

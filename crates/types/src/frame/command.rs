@@ -83,6 +83,9 @@ pub struct StartSession {
     /// The restart policy has caused this start. Other starts tolerate a home above `disk`, so that its owner can delete files.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub automatic_restart: bool,
+    /// The session is not started again, so its exit must be reported even if a shutdown or an eviction has caused it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub runs_once: bool,
     /// Home of the session.
     pub home_id: HomeId,
     /// Create the home if it does not exist. Otherwise the start must fail without it.
@@ -122,6 +125,9 @@ pub struct Exclusive {
     pub host_token: FencingToken,
 }
 
+/// Field in the result of a stop. See [`StopSession::measure_home_id`].
+pub const HOME_BYTES: &str = "homeBytes";
+
 /// Payload of `stop_session`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -129,9 +135,12 @@ pub struct StopSession {
     /// Session to stop.
     #[serde(flatten)]
     pub target: SessionTarget,
-    /// Home to delete afterwards. A stop deletes no other.
+    /// Home to delete afterwards. A stop deletes no other files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub home_id: Option<HomeId>,
+    /// Home to delete afterwards if it is empty. The result has its size as [`HOME_BYTES`], which is 0 only if it was deleted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub measure_home_id: Option<HomeId>,
     /// `true` if there is a home to delete. Only for StreamSpace agents.
     #[serde(skip_deserializing, rename = "deletePVC")]
     pub delete_pvc: bool,

@@ -7,14 +7,15 @@ use std::collections::BTreeSet;
 
 use axum::http::Uri;
 use regent_state::operation::{
-    CommandReport, OutcomeDetails, ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState,
+    AgentFolders, CommandReport, FreeDisk, OutcomeDetails, ReportSession, ReportedHome, ReportedSession,
+    ReportedStart, ReportedState,
 };
 use regent_state::record::Disk;
 use regent_state::{Operation, Outcome, Rejection, State, limits, record};
 use regent_types::command::{MAX_JSON_DEPTH, check_result, is_shallow};
 use regent_types::frame::DiskReport;
 use regent_types::frame::{
-    AgentFrame, Complete, Exit, FailedFrame, Heartbeat, HomeSize, Homes, Progress, ServerFrame,
+    AgentFrame, Complete, Exit, FailedFrame, HOME_BYTES, Heartbeat, HomeSize, Homes, Progress, ServerFrame,
     SessionReport, Software,
 };
 use regent_types::session::SessionState;
@@ -24,6 +25,8 @@ use serde_json::Value;
 use super::{CLOSE_TRY_LATER, Connection, ConnectionPhase, Effect};
 use crate::gateway::report_queues::ReportSubject;
 
+/// Maximum length of the id of a shared folder, in bytes.
+const MAX_FOLDER_ID: usize = 64;
 /// Maximum stored length of a progress message, in characters.
 const MAX_PROGRESS: usize = 500;
 /// Delay after which a heartbeat counts as missed. That is written to the log, which a busy agent alone should not cause.
@@ -143,6 +146,9 @@ impl Connection {
             );
         }
 
+        let measures_home = state
+            .command(&complete.command_id)
+            .is_some_and(|command| command.payload.measured_home().is_some());
         let (subject, report) = self.command_report(complete.command_id, complete.run, epoch, state);
         let result = &complete.result;
         let in_result = result.get("metadata").filter(|metadata| metadata.is_object());
@@ -155,6 +161,11 @@ impl Connection {
                 waits_for: result["waitsFor"]
                     .as_str()
                     .map(|text| limits::cut(text.to_owned())),
+                home_bytes: if measures_home {
+                    result[HOME_BYTES].as_u64()
+                } else {
+                    None
+                },
                 ..OutcomeDetails::default()
             },
         };
@@ -304,11 +315,31 @@ impl Connection {
         // Only the rules for saved homes need the disk in the log.
         let needs_disk = known.capabilities.machine.is_some() && state.stores().next().is_some();
         let disk = heartbeat.disk.filter(|disk| needs_disk && disk.size > 0);
-        if let Some(disk) = disk.map(|DiskReport { free, size, .. }| Disk { free, size })
+        let disk = disk.map(|DiskReport { free, size, .. }| Disk { free, size });
+        if let Some(disk) = disk
             && disk.replaces(known.disk)
         {
             let agent = agent.clone();
             self.report(ReportSubject::Agent, Operation::AgentDisk { agent, epoch, disk });
+        }
+        if let Some(bytes_wanted) = heartbeat.bytes_wanted
+            && let Some(bytes) = state.bytes_to_free(&agent, bytes_wanted, disk)
+        {
+            let agent = agent.clone();
+            self.report(
+                ReportSubject::Agent,
+                Operation::FreeDisk(FreeDisk { agent, epoch, bytes }),
+            );
+        }
+        if let Some(mut ids) = heartbeat.folder_ids {
+            ids.retain(|name, id| known.capabilities.folders.contains(name) && id.len() <= MAX_FOLDER_ID);
+            if ids != known.folder_ids && state.feature_level() >= 3 {
+                let agent = agent.clone();
+                self.report(
+                    ReportSubject::Agent,
+                    Operation::AgentFolders(AgentFolders { agent, epoch, ids }),
+                );
+            }
         }
         let missing = heartbeat.missing.as_ref().or(known.missing.as_ref());
         let missing = missing.map(|names| names.intersection(&self.software).cloned().collect());

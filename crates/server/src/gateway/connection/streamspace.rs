@@ -132,6 +132,7 @@ impl Connection {
         };
         tracing::info!(command = %start.id, error, repair = action.as_str(), "session resources already exist; repairing the start");
         let payload = StopSession {
+            measure_home_id: None,
             target: SessionTarget {
                 session_id: session.clone(),
                 start_id: start.start,

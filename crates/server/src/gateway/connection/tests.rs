@@ -74,6 +74,7 @@ impl World {
             labels: std::collections::BTreeMap::new(),
             allowed_users: None,
             allowed_groups: None,
+            allows_all: false,
             senders: None,
             metadata: "{}".to_owned(),
             capabilities: Capabilities {

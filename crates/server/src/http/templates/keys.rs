@@ -137,12 +137,11 @@ fn empty_restriction(path: &str, key: &str, value: &Value) -> Option<&'static st
     }
     let is_list_of_allowed = matches!(key, "allowedGroups" | "allowedImages" | "choices");
     if is_list_of_allowed && value.as_array().is_some_and(Vec::is_empty) {
-        return Some("is empty; add an entry, or remove the key to lift the restriction");
+        return Some("is empty; add an entry, or remove the key");
     }
     let is_restriction =
         RESTRICTIONS.contains(&key) || path.ends_with("placement") || path.ends_with("security");
-    (is_restriction && value.is_null())
-        .then_some("has no value; give it one, or remove the key to lift the restriction")
+    (is_restriction && value.is_null()).then_some("has no value; give it one, or remove the key")
 }
 
 /// Names the right key for an unknown one, or else all keys of its object.

@@ -37,11 +37,34 @@ pub(super) fn resources(field: &str, resources: &Resources, default_cpu: u64) ->
     Ok(resources)
 }
 
+/// Returns the users and groups for which a template is reserved. Either key reserves it, even with an empty list.
+pub(super) fn audience(spec: &ManifestSpec) -> Result<Option<record::Audience>> {
+    if spec.allowed_users.is_none() && spec.allowed_groups.is_none() {
+        return Ok(None);
+    }
+    if spec.allow_all {
+        return Err(contradicts_lists("spec.allowAll"));
+    }
+    let users = spec.allowed_users.iter().flatten().cloned();
+    let groups = spec.allowed_groups.iter().flatten().cloned();
+    Ok(Some(record::Audience::new(users, groups)))
+}
+
+fn contradicts_lists(field: &str) -> ApiError {
+    ApiError::field(
+        field,
+        "contradicts the list of allowed users or groups; remove one of them",
+    )
+}
+
 pub(super) fn sizes(spec: &ManifestSpec, default_cpu: u64) -> Result<Vec<record::Size>> {
     check_names("spec.sizes", spec.sizes.iter().map(|size| &size.name))?;
     let mut sizes = Vec::new();
     for (n, size) in spec.sizes.iter().enumerate() {
         let field = |key| format!("spec.sizes[{n}].{key}");
+        if size.allow_all && !size.allowed_groups.is_empty() {
+            return Err(contradicts_lists(&field("allowAll")));
+        }
         sizes.push(record::Size {
             name: size.name.clone(),
             resources: resources(&field("resources"), &size.resources, default_cpu)?,

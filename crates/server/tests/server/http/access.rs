@@ -49,7 +49,11 @@ async fn template_secrets_stay_out_of_sessions() {
     create("tags", json!([])).await.is(202);
 
     // The refusal of a variable would reveal the template.
-    put_template(&node, json!({ "allowEnv": false, "allowedGroups": ["staff"] })).await;
+    put_template(
+        &node,
+        json!({ "allowExec": true, "allowEnv": false, "allowedGroups": ["staff"] }),
+    )
+    .await;
     create("env", json!({ "A": "b" }))
         .await
         .problem(404, "template_not_found");

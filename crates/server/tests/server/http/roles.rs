@@ -188,6 +188,7 @@ GET /cluster/backup
 GET /cluster/recovery-key | | | 409
 POST /cluster/transfer | | {"to":1}
 POST /cluster/unfreeze | |
+POST /cluster/confirm-accounts | |
 POST /cluster/stores/1/give-up | | | 409
 DELETE /cluster/members/1
 POST /cluster/machines | needs a join token | {"name":"a","agentToken":"00000000000000000000000000000000"}

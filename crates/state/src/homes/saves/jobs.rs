@@ -283,7 +283,10 @@ pub(crate) fn prepare(txn: &mut Txn<'_>, agent: &AgentId, id: HomeId) -> Applied
     let mut is_changed = quota::make_room(txn, &home);
 
     // Read the home again, because making room may have shortened its history.
-    let home = txn.state().saved_home(id).expect("making room deletes no home");
+    let home = txn
+        .state()
+        .saved_home(id)
+        .expect("making room deletes only other homes");
     if current.is_none_or(|id| !txn.state().takes_saves(id, &home.saves, agent)) {
         is_changed |= change(txn, &home.saves, |txn, saves| {
             let Some(repository) = forks::create(txn, &home, agent, current) else {

@@ -16,7 +16,7 @@ use super::snapshots::Label;
 use super::stores::placement::Protection;
 use super::{SavedHome, change, snapshots};
 use crate::homes::put;
-use crate::limits::MAX_OLD_COPIES;
+use crate::limits::{MAX_OLD_COPIES, cut};
 use crate::record::{Files, Home, Session};
 use crate::state::State;
 use crate::txn::Txn;
@@ -70,7 +70,9 @@ pub(crate) fn postpone(txn: &mut Txn<'_>, saves: &Saves, ms: u64) {
 pub(crate) fn hand_over(txn: &mut Txn<'_>, home: &SavedHome, agent: &AgentId) {
     change(txn, &home.saves, |txn, saves| {
         fall_back(txn, &home.record, saves);
-        note_skipped(txn, saves, agent);
+        if saves.writer != *agent {
+            note_omitted(txn, saves);
+        }
         saves.set_writer(agent, txn.revision());
         saves.finish_move(txn.revision());
     });
@@ -187,18 +189,23 @@ fn note_fallback(txn: &Txn<'_>, saves: &mut Saves, note: String) {
     saves.history.fallback_note = Some(note);
 }
 
-/// Tells the owner that the files which could not be read stay with the previous writer.
-fn note_skipped(txn: &Txn<'_>, saves: &mut Saves, next_writer: &AgentId) {
-    let is_partial = saves.history.latest.as_ref().is_some_and(|save| save.is_partial);
-    if !is_partial || saves.writer == *next_writer {
-        return;
-    }
+/// Tells the owner which files do not reach the next writer: in the reason of the next start, and at once if a save has failed
+/// to read them.
+fn note_omitted(txn: &Txn<'_>, saves: &mut Saves) {
     let history = &mut saves.history;
-    let note = format!(
-        "the current versions of files that could not be saved are only on agent {}: {}",
-        saves.writer, history.skipped
-    );
-    history.notify(txn.now(), &note);
+    let mut notes = Vec::from_iter(history.fallback_note.take());
+    if history.latest.as_ref().is_some_and(|save| save.is_partial) {
+        let files = format!("only on agent {}: {}", saves.writer, history.skipped);
+        history.notify(
+            txn.now(),
+            &format!("the current versions of files that could not be saved are {files}"),
+        );
+        notes.push(format!("without files that could not be saved, and are {files}"));
+    }
+    if !saves.profile.rules.exclude.is_empty() {
+        notes.push("without the files that its template does not save".to_owned());
+    }
+    history.fallback_note = (!notes.is_empty()).then(|| cut(notes.join("; ")));
 }
 
 /// Returns true if a member has each store of the restore point, so that no other copy of it can return.

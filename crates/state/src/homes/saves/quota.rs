@@ -3,9 +3,10 @@
 //! Space returns only with a whole repository. Invariant: a home gives up only its own automatic saves, oldest first, and none of
 //! the last day.
 
-use regent_types::{RepositoryId, UserId};
+use regent_types::{HomeId, RepositoryId, UserId};
 
 use super::{SavedHome, change, stores};
+use crate::homes::discarded;
 use crate::limits::{MIN_HISTORY_MS, MIN_STORE_QUOTA_BYTES, STORE_QUOTA_FACTOR};
 use crate::record::{Repository, Saves};
 use crate::state::State;
@@ -15,7 +16,10 @@ impl State {
     /// Returns the bytes that the repositories of a user can still take, or `None` if she has no quota.
     pub fn store_quota_left(&self, payer: Option<UserId>) -> Option<u64> {
         let quota = self.store_quota(payer)?;
-        let paid = self.repositories().values().filter(|one| one.payer == payer);
+        let is_discarded = |id| self.home(id).is_some_and(|home| home.is_discarded());
+        let paid = self.repositories().values().filter(|one| {
+            one.payer == payer && (one.homes.is_empty() || !one.homes.iter().all(is_discarded))
+        });
         Some(quota.saturating_sub(own_bytes(paid.map(AsRef::as_ref))))
     }
 
@@ -49,7 +53,7 @@ impl State {
         }
         let homes = self
             .homes_of_user(user)
-            .filter(|home| self.saves(&home.id).is_some());
+            .filter(|home| self.saves(&home.id).is_some() && !home.is_discarded());
         let share = quota / homes.count().max(1) as u64;
         own_bytes(self.repositories_of(home.saves.id)).saturating_add(home.saves.bytes()) >= share
     }
@@ -60,7 +64,16 @@ pub(super) fn make_room(txn: &mut Txn<'_>, home: &SavedHome) -> bool {
     let state = txn.state();
     let saves = &home.saves;
     let current = (saves.history.latest.as_ref()).and_then(|save| state.repository(&save.repository));
-    if !current.is_some_and(|current| state.is_short_of_room(current)) && !state.exceeds_share(home) {
+    let are_stores_short = current.is_some_and(|current| state.is_short_of_room(current));
+    if are_stores_short {
+        let is_other_saved = |id: &HomeId| *id != saves.id && state.saves(id).is_some();
+        let oldest = state.discarded_homes().map(|other| other.id).find(is_other_saved);
+        if let Some(oldest) = oldest {
+            discarded::erase(txn, oldest, "other saves need its room in the stores");
+            return true;
+        }
+    }
+    if !are_stores_short && !state.exceeds_share(home) {
         return false;
     }
 

@@ -177,6 +177,12 @@ impl Saves {
         save.is_some_and(|save| save.is_partial) && self.jobs.errors.contains_key(agent)
     }
 
+    /// Returns true if the home was on this agent before. Only such an agent can add a rescued snapshot to the home. A restored
+    /// cluster learns the later writers from the manifests, and not from the agents' claims.
+    pub(crate) fn was_written_by(&self, agent: &AgentId) -> bool {
+        self.history.former_writers.contains(agent)
+    }
+
     /// Returns the agents that have a copy, or are getting one.
     pub fn agents(&self) -> impl Iterator<Item = &AgentId> {
         let target = self.target().into_iter().map(|target| &target.agent);
@@ -288,7 +294,7 @@ pub struct SaveHistory {
     pub skipped: String,
     /// True if the disk of the writer has failed to read one of them.
     pub has_read_errors: bool,
-    /// Tells the owner at the next start to which save the home fell back after a loss.
+    /// Tells the owner at the next start to which save the home fell back after a loss, and which files a move has omitted.
     pub fallback_note: Option<String>,
     /// Tell the owner about lost and rescued work until she dismisses them, oldest first.
     pub notices: Vec<String>,

@@ -359,7 +359,7 @@ impl<'a> Report<'a> {
                 saves.transfer.restore_succeeded(*ticket, self.op.origin);
             }
             // The target has files from an earlier use of the home. They are rescued or deleted before the restore.
-            JobResult::Found if is_writer || txn.state().may_have_had(agent, saves) => {
+            JobResult::Found if is_writer || saves.was_written_by(agent) => {
                 saves.jobs.errors.remove(agent);
                 let copy = OldCopy::Former {
                     save: saves.history.held.clone(),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use regent_types::{AgentId, TemplateName};
 
-use super::obstacle::missing_equipment;
+use super::obstacle::{missing_equipment, other_folder};
 use super::{Demand, catalogue, describe};
 use crate::homes::claim::Claim;
 use crate::limits::MAX_PLACEMENT_REASONS;
@@ -54,7 +54,9 @@ impl State {
             return false;
         };
         agents.any(|other| {
-            other.missing != first.missing || other.capabilities.folders != first.capabilities.folders
+            other.missing != first.missing
+                || other.capabilities.folders != first.capabilities.folders
+                || other.folder_ids != first.folder_ids
         })
     }
 
@@ -90,6 +92,17 @@ impl State {
         })
     }
 
+    /// Returns the sessions that a drain leaves on an agent, because they could not start again.
+    pub fn kept_in_drain<'a>(&'a self, agent: &AgentId) -> impl Iterator<Item = Stranded<'a>> {
+        let with_program = self
+            .sessions_of_agent(agent)
+            .filter(|session| session.state.keeps_program());
+        with_program.filter_map(|session| {
+            let reason = self.start_refusal(session, None)?;
+            Some(Stranded { session, reason })
+        })
+    }
+
     /// Returns the live sessions of an agent that could take their files along, or that do not need them.
     fn sessions_that_could_move<'a>(&'a self, agent: &AgentId) -> impl Iterator<Item = &'a Session> {
         self.sessions_of_agent(agent)
@@ -107,7 +120,8 @@ impl State {
             if catalogue::intended_obstacle(other, session.manifest.needs, owner, options).is_some() {
                 continue;
             }
-            let lack = missing_equipment(other, &options.placement)?;
+            let lack = missing_equipment(other, &options.placement)
+                .or_else(|| other_folder(other, own, &options.placement))?;
             if reasons.len() < MAX_PLACEMENT_REASONS {
                 reasons.push((other.id.clone(), lack.to_string()));
             }

@@ -33,6 +33,7 @@ pub(super) enum Obstacle<'a> {
         wanted: &'a str,
     },
     Folder(&'a str),
+    OtherFolder(&'a str),
     Software(&'a str),
     RunsNoSessions,
     NeedsContainer,
@@ -91,6 +92,7 @@ impl fmt::Display for Obstacle<'_> {
                 wanted,
             } => write!(f, "has no label {key}={wanted}"),
             Self::Folder(name) => write!(f, "it does not offer the shared folder {name}"),
+            Self::OtherFolder(name) => write!(f, "its shared folder {name} has other files than the one that the session has used"),
             Self::Software(name) if name.starts_with(LOCAL_IMAGE_PREFIX) => {
                 write!(f, "it does not have the image {name}; build it there, or set `baseImage` to an image in a registry")
             }
@@ -233,6 +235,17 @@ pub(super) fn missing_equipment<'a>(agent: &'a Agent, wanted: &'a Placement) -> 
     }
     let name = wanted.software.intersection(agent.missing.as_ref()?).next()?;
     Some(Obstacle::Software(name))
+}
+
+/// Returns a shared folder that is another one on this agent than on the `previous` agent of a session.
+pub(super) fn other_folder<'a>(
+    agent: &Agent,
+    previous: &Agent,
+    wanted: &'a Placement,
+) -> Option<Obstacle<'a>> {
+    let mut names = wanted.folders.iter();
+    let name = names.find(|name| agent.has_other_folder(name, previous))?;
+    Some(Obstacle::OtherFolder(name))
 }
 
 /// Returns which resource the agent lacks for this much more.

@@ -83,6 +83,40 @@ pub(crate) fn play(world: &mut World, steps: &str) {
     world.verify();
 }
 
+/// Returns a cluster at the latest feature level with a store, the user `alice`, and two agents that save homes. Only `a` takes
+/// new sessions.
+pub(crate) fn two_machines() -> World {
+    let mut world = World::new();
+    play(
+        &mut world,
+        "init
+         raise-level 3
+         admit 1
+         store 1
+         user alice
+         agent a machine=a host-timeout=1m folders=team
+         connect a boot=1 sessions=
+         agent b machine=b host-timeout=1m folders=team
+         connect b boot=1 sessions=
+         cordon b",
+    );
+    world
+}
+
+/// Lets timers and agents work until nothing is left to do.
+pub(crate) fn settle(world: &mut World) {
+    for _ in 0..6 {
+        world.step("timers");
+        world.step("place");
+        for (id, agent) in world.state.agents().clone() {
+            if agent.is_online() {
+                world.step(&format!("obey {id}"));
+                world.step(&format!("work {id}"));
+            }
+        }
+    }
+}
+
 fn difference(file: &Path, written: &str, result: &str) -> String {
     let mut text = format!("{} comes out otherwise:\n", file.display());
     let (mut was, mut is) = (written.lines(), result.lines());

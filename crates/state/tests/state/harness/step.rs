@@ -302,6 +302,10 @@ fn control(world: &mut World, step: &Step<'_>) -> Option<String> {
             let exit = world.state.session(&session(step.arg(0))).unwrap().history().exit;
             writeln!(text, "last exit: {exit:?}").unwrap();
         }
+        "restarts" => {
+            let history = world.state.session(&session(step.arg(0))).unwrap().history();
+            writeln!(text, "{} restarts", history.restarts).unwrap();
+        }
         "disk" => {
             let owner = world.state.user(&user(step.arg(0))).unwrap();
             writeln!(
@@ -315,7 +319,7 @@ fn control(world: &mut World, step: &Step<'_>) -> Option<String> {
         "rights" => text = rights(world, step.arg(0), step.arg(1)),
         "due" => text = due(world),
         "timers" => text = run_timers(world, step),
-        "obey" => text = obey(world, &agent(step.arg(0))),
+        "obey" => text = obey(world, step),
         "kept" => {
             let s = &world.state;
             writeln!(
@@ -358,14 +362,17 @@ fn run_timers(world: &mut World, step: &Step<'_>) -> String {
         .collect()
 }
 
-/// Sends and completes all deliverable commands of an agent. Returns one line for each.
-fn obey(world: &mut World, id: &AgentId) -> String {
+/// Sends and completes all deliverable commands of an agent. Returns one line for each. Measured homes have `home-bytes=`.
+fn obey(world: &mut World, step: &Step<'_>) -> String {
+    let id = &agent(step.arg(0));
+    let measured = step.raw("home-bytes").map(|bytes| format!("home-bytes={bytes}"));
     let mut text = String::new();
     for command in world.state.deliverable(id, world.cluster_now()) {
         let files = match command.payload {
             Payload::CreateHome(id) => format!(", creates home {id}"),
             Payload::UseHome(id) => format!(", uses home {id}"),
             Payload::RemoveHome(id) => format!(", deletes home {id}"),
+            Payload::MeasureHome(id) => format!(", measures home {id}"),
             Payload::None | Payload::Custom(_) => String::new(),
         };
         let session = command.session.as_ref().map_or("-", |name| name.as_str());
@@ -377,7 +384,11 @@ fn obey(world: &mut World, id: &AgentId) -> String {
         .unwrap();
         run(world, &format!("sent {}", command.id));
         if world.state.command(&command.id).is_some() {
-            run(world, &format!("complete {}", command.id));
+            let size = command.payload.measured_home().and(measured.as_deref());
+            run(
+                world,
+                &format!("complete {} {}", command.id, size.unwrap_or_default()),
+            );
         }
     }
     text
@@ -816,6 +827,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 labels: labels(step.raw("labels")),
                 allowed_users: users(step),
                 allowed_groups: groups(step),
+                allows_all: step.flag("allow-all"),
                 senders: step
                     .raw("senders")
                     .map(|names| Audience::new(names.split_terminator(',').map(user), [])),
@@ -1110,7 +1122,41 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             };
             (Operation::PatchSession(op), false)
         }
-        "stop" => (Operation::DeleteSession(action()), false),
+        "stop" => {
+            let mut op = action();
+            op.empty_home = step.flag("erase");
+            (Operation::DeleteSession(op), false)
+        }
+        "free-disk" => {
+            let agent = agent(step.arg(0));
+            let op = regent_state::operation::FreeDisk {
+                epoch: leading(&agent),
+                agent,
+                bytes: number(step.arg(1)),
+            };
+            (Operation::FreeDisk(op), true)
+        }
+        "folder-ids" => {
+            let agent = agent(step.arg(0));
+            let op = regent_state::operation::AgentFolders {
+                epoch: leading(&agent),
+                agent,
+                ids: labels(step.raw("ids")),
+            };
+            (Operation::AgentFolders(op), true)
+        }
+        "change-quota" => {
+            let op = regent_state::operation::ChangeQuota {
+                user: step.raw("user").map(user),
+                sessions: None,
+                cpu: None,
+                memory: step.number("memory").map(Some),
+                disk: None,
+                gpu: None,
+            };
+            (Operation::ChangeQuota(op), false)
+        }
+        "confirm-accounts" => (Operation::ConfirmAccounts, false),
         "end-session" => (Operation::EndSession(action()), true),
         "restart" => {
             let mut op = action();
@@ -1641,6 +1687,7 @@ fn outcome(step: &Step<'_>) -> OutcomeDetails {
         waits_for: step.raw("waits-for").map(|_| step.text("waits-for", "")),
         is_home_missing: step.flag("home-missing"),
         is_waiting: step.flag("waiting"),
+        home_bytes: step.number("home-bytes"),
     }
 }
 
@@ -1671,7 +1718,7 @@ fn home_path(step: &Step<'_>) -> HomePath {
     }
 }
 
-/// Parses `NAME:STATE` or `NAME:STATE:GENERATION`.
+/// Parses `NAME:STATE`, `NAME:STATE:GENERATION` or `NAME:STATE:GENERATION:CODE`.
 fn reported_session(text: &str) -> ReportedSession {
     let mut parts = text.split(':');
     ReportedSession {
@@ -1681,7 +1728,9 @@ fn reported_session(text: &str) -> ReportedSession {
         reason: String::new(),
         url: None,
         metadata: String::new(),
-        exit: None,
+        exit: parts
+            .next()
+            .map(|code| regent_state::record::Exit::Code(code.parse().unwrap())),
         last_output: None,
         home: None,
         is_ready: false,

@@ -74,7 +74,7 @@ impl World {
             cluster: format!("after{}", self.state.revision()).parse().unwrap(),
             node: NodeId(1000),
             above: self.state.revision(),
-            keep_tokens: true,
+            kept_tokens: regent_state::KeptTokens::All,
             old_cluster_is_dead: true,
             admin_token: None,
             recovery_key: self.state.recovery_key().cloned(),

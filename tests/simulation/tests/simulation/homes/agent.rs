@@ -48,6 +48,7 @@ impl Agent {
             labels: Labels::new(),
             allowed_users: None,
             allowed_groups: None,
+            allows_all: false,
             senders: None,
             metadata: String::new(),
             capabilities: Capabilities {

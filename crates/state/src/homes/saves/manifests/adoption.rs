@@ -219,7 +219,8 @@ fn can_take_saves(home: &Home, stored: &Home) -> bool {
     let has_same_owner = home.user_id == stored.user_id && home.lost_owner_id() == stored.lost_owner_id();
     let has_same_lock = home.is_locked == stored.is_locked && home.lock_id == stored.lock_id;
     let adds_expiry = home.kept_until().is_some() && stored.kept_until().is_none();
-    let keeps_binding = !stored.is_bound || (home.is_bound && home.template == stored.template);
+    let has_same_template = home.template == stored.template && home.template_id == stored.template_id;
+    let keeps_binding = !stored.is_bound || (home.is_bound && has_same_template);
     has_same_owner && has_same_lock && keeps_binding && !adds_expiry
 }
 

@@ -6,6 +6,7 @@
 //! | homes that return from a lost machine | all but twice the reserve ([`Disk::spare`]) |
 //! | second copies | the same, without the room for the homes that are about to return |
 //! | uploads with a new password | the same, without the room for the loss of any machine |
+//! | temporary homes in the trash | the rest; they count as free, and give way as the disk fills |
 //!
 //! The log has only rough figures, so nodes and helpers check the real disk before they write.
 
@@ -36,7 +37,7 @@ impl State {
         if saves.target().is_none_or(|target| target.agent != agent.id) {
             needed += saves.bytes();
         }
-        needed <= room_for_homes(agent)
+        needed <= self.room_for_homes(agent)
     }
 
     /// Returns true if the homes of any one machine fit on the others, after each disk has got `added` more bytes.
@@ -61,7 +62,7 @@ impl State {
         for agent in self.agents().values().filter(|agent| !agent.is_lost) {
             if let Some(machine) = machine_of(agent) {
                 let room = rooms.entry(machine).or_default();
-                *room = room_for_homes(agent).saturating_sub(added).max(*room);
+                *room = self.room_for_homes(agent).saturating_sub(added).max(*room);
             }
         }
 
@@ -80,6 +81,28 @@ impl State {
                 capacity >= load.bytes
             })
         })
+    }
+
+    /// Returns the bytes that further homes may take on an agent. A disk of unknown size has room.
+    fn room_for_homes(&self, agent: &Agent) -> u64 {
+        agent
+            .disk
+            .map_or(u64::MAX, |disk| self.without_discarded(&agent.id, disk).spare())
+    }
+
+    /// Returns the disk of a store without the discarded homes of the agents that share it.
+    fn store_without_discarded(&self, store: &StoreId, mut disk: Disk) -> Disk {
+        let machine = self
+            .online_store(store)
+            .and_then(|store| store.machine.as_deref());
+        let with_discarded = self.index.discarded.bytes.keys();
+        for agent in with_discarded.filter_map(|id| self.agent(id)) {
+            let has_same_size = agent.disk.is_some_and(|own| own.size == disk.size);
+            if has_same_size && machine_of(agent) == machine {
+                disk = self.without_discarded(&agent.id, disk);
+            }
+        }
+        disk
     }
 
     /// Returns the bytes that a save can add to a repository, or `None` if there is no limit. The stores that are full miss the
@@ -110,6 +133,7 @@ impl StoreMap<'_> {
         if faults::breaks(HomeFault::RoomIgnored) {
             return true;
         }
+        let disk = self.state.store_without_discarded(store, disk);
         // A store that was offline during a fork has only missed new changes.
         let mirror = repository.mirrors.get(store);
         if repository.base.is_some()
@@ -140,11 +164,6 @@ impl StoreMap<'_> {
             bytes.div_ceil(state.online_stores().count().max(1) as u64)
         })
     }
-}
-
-/// Returns the bytes that further homes may take on an agent. A disk of unknown size has room.
-fn room_for_homes(agent: &Agent) -> u64 {
-    agent.disk.map_or(u64::MAX, |disk| disk.spare())
 }
 
 fn machine_of(agent: &Agent) -> Option<&str> {

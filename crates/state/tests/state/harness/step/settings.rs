@@ -21,7 +21,8 @@ pub(super) fn template(step: &Step<'_>) -> TemplateSettings {
         restart: choices(step).restart,
         exclusive: step.flag("exclusive"),
         persistent_home: step.flag("persistent"),
-        allowed: audience(step).non_empty(),
+        allowed: step.raw("users").or(step.raw("groups")).map(|_| audience(step)),
+        on_host_lost: choices(step).on_host_lost,
         has_parameters: step.flag("parameters"),
         forbids_exec: step.flag("no-exec"),
         cpu_request: step.number("request"),
@@ -56,7 +57,10 @@ fn size(text: &str) -> Size {
 
 pub(super) fn choices(step: &Step<'_>) -> Choices {
     Choices {
-        persistent_home: step.flag("persistent").then_some(true),
+        persistent_home: step
+            .flag("persistent")
+            .then_some(true)
+            .or(step.flag("temporary").then_some(false)),
         home: step.raw("home").map(|name| name.parse().unwrap()),
         size: step.raw("size").map(str::to_owned),
         resources: resources(step),
