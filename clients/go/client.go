@@ -45,10 +45,12 @@ const (
 // Config describes how to reach a cluster.
 type Config struct {
 	// URLs of all nodes, such as "https://node-1:8000". With a single node, its failure ends the leadership.
+	// Without a scheme, an address means https, except on loopback.
 	URLs []string
 	// API token of a user or agent.
 	Token string
 	// Authorities and client certificate. Nil trusts the authorities of the system.
+	// Unless it is nil, a URL with http must be on loopback.
 	TLS *tls.Config
 	// Logger for warnings about retries. Nil selects [slog.Default].
 	Logger *slog.Logger
@@ -93,15 +95,47 @@ func NewClient(config Config) (*Client, error) {
 		return nil, errors.New("regent: URLs is empty; list the URLs of all nodes")
 	}
 	for i, text := range config.URLs {
-		text = strings.TrimRight(strings.TrimSpace(text), "/")
-		parsed, err := url.Parse(text)
-		if err != nil || parsed.Scheme != "http" && parsed.Scheme != "https" || parsed.Host == "" ||
-			parsed.User != nil || strings.ContainsAny(text, "?#,") {
+		node, isValid := parseNode(text)
+		if !isValid {
 			return nil, fmt.Errorf("regent: URLs[%d] must have the form https://HOST:PORT or http://HOST:PORT", i)
 		}
-		client.urls = append(client.urls, text)
+		if config.TLS != nil && node.Scheme == "http" && !isLoopback(node) {
+			return nil, fmt.Errorf("regent: %s would get the token in plain text, although TLS is set; use https://", node)
+		}
+		client.urls = append(client.urls, strings.TrimRight(node.String(), "/"))
 	}
 	return client, nil
+}
+
+// parseNode returns the URL of a node, with a scheme, and whether the text is valid.
+func parseNode(text string) (*url.URL, bool) {
+	text = strings.TrimSpace(text)
+	hasScheme := strings.Contains(text, "://")
+	if !hasScheme {
+		text = "https://" + text
+	}
+	node, err := url.Parse(text)
+	if err != nil || node.Scheme != "http" && node.Scheme != "https" || node.Hostname() == "" ||
+		node.User != nil || strings.ContainsAny(text, "?#,") {
+		return nil, false
+	}
+	// Package url would read the end of an IPv6 address without brackets as a port.
+	if strings.Contains(node.Hostname(), ":") && !strings.HasPrefix(node.Host, "[") {
+		return nil, false
+	}
+	// Package http bypasses a proxy only for this spelling.
+	if strings.EqualFold(node.Hostname(), "localhost") {
+		node.Host = strings.ToLower(node.Host)
+	}
+	if !hasScheme && isLoopback(node) {
+		node.Scheme = "http"
+	}
+	return node, true
+}
+
+// isLoopback decides by the text of the host alone, because others may control the answers of DNS.
+func isLoopback(node *url.URL) bool {
+	return node.Hostname() == "localhost" || net.ParseIP(node.Hostname()).IsLoopback()
 }
 
 // Error is an error response of a node.

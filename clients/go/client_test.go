@@ -251,7 +251,7 @@ func TestCampaignRetriesAndRenewsBeforeItLeads(t *testing.T) {
 }
 
 func TestInvalidSettingsAreRefused(t *testing.T) {
-	for _, url := range []string{"", "node:8000", "ftp://node", "http://", "http://a,http://b", "http://a?b", "http://u:p@a"} {
+	for _, url := range []string{"", "ftp://node", "http://", "http://a,http://b", "http://a?b", "http://u:p@a"} {
 		if _, err := NewClient(Config{URLs: []string{url}, Token: "t"}); err == nil {
 			t.Errorf("accepted the URL %q", url)
 		}
