@@ -30,27 +30,34 @@ def test_stored_token_reaches_only_its_own_nodes(contexts: Path, monkeypatch: py
 
     assert found() == (DEFAULT_URL, None)
     stored = {
-        "a": {"urls": ["http://one", "http://two"], "login": {"token": "A"}, "new": 1},
-        "b": {"urls": ["http://two", "http://three"], "login": {"token": "B"}, "caFile": None},
-        "c": {"urls": ["http://four"], "login": None},
+        "a": {"urls": ["https://one", "https://two"], "login": {"token": "A"}, "new": 1},
+        "b": {"urls": ["https://two", "https://three"], "login": {"token": "B"}, "caFile": None},
+        "c": {"urls": ["https://four"], "login": None},
     }
     contexts.parent.mkdir()
     contexts.touch(0o600)
     contexts.write_text(json.dumps({"current": "b", "contexts": stored}))
-    assert found() == ("http://two,http://three", "B")
-    assert found(context="a") == ("http://one,http://two", "A")
-    tokens = {"one": "A", "HTTP://Two:80/": "B", "one,three": None, "two:8000": None, "https://two": None, "four": None}
+    assert found() == ("https://two,https://three", "B")
+    assert found(context="a") == ("https://one,https://two", "A")
+    tokens = {
+        "one": "A",
+        "HTTPS://Two:443/": "B",
+        "one,three": None,
+        "two:8000": None,
+        "http://two": None,
+        "four": None,
+    }
     assert {urls: found(urls)[1] for urls in tokens} == tokens
     for urls, context in [("three", "a"), (None, "d"), ("", None), ("ftp://one", None), ("one:port", None)]:
         with pytest.raises(errors.ConfigError):
             found(urls, context)
     monkeypatch.setenv("REGENT_URL", "")
     monkeypatch.setenv("REGENT_TOKEN", "T")
-    assert found() == ("http://two,http://three", "T")
+    assert found() == ("https://two,https://three", "T")
     contexts.chmod(0o644)
     with pytest.raises(errors.ConfigError, match="chmod 600"):
         found()
-    assert found("one") == ("http://one", "T")
+    assert found("one") == ("https://one", "T")
 
 
 def test_token_avoids_a_proxy_that_is_excluded(monkeypatch: pytest.MonkeyPatch) -> None:

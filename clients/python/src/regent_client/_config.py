@@ -1,8 +1,10 @@
 """Finds the nodes, the token and the TLS settings, by the rules of the command line (docs/reference/login.md).
 
-Invariant: a stored token is used only if its context contains all URLs of the client.
+Invariants: a stored token is used only if its context contains all URLs of the client. A request reaches another
+machine without TLS only if its URL says `http://`, and no TLS file is set.
 """
 
+import ipaddress
 import json
 import os
 import ssl
@@ -17,6 +19,7 @@ from yarl import URL
 from .errors import ConfigError
 
 DEFAULT_URL = "http://127.0.0.1:8000"
+LOOPBACK_NETWORKS = (ipaddress.ip_network("127.0.0.0/8"), ipaddress.ip_network("::1"))
 
 StrPath = str | os.PathLike[str]
 
@@ -46,6 +49,8 @@ def resolve(
         files[kind] or os.environ.get(f"REGENT_{kind.upper()}_FILE") or stored.get(f"{kind}File")
         for kind in ("ca", "cert", "key")
     )
+    if ca or cert or key:
+        _refuse_plain_text(nodes)
     tls = _tls(ca, cert, key) if any(node.startswith("https:") for node in nodes) else None
     return Config(nodes, token and token.strip(), tls)
 
@@ -56,7 +61,7 @@ def _parse_urls(urls: str | Sequence[str]) -> list[str]:
         if "@" in text:
             raise ConfigError("the URL of a node must not contain a user or a password: pass a token")
         try:
-            url = URL(text if "://" in text else f"http://{text}")
+            url = URL(_with_scheme(text))
         except ValueError:
             url = URL()
         if url.scheme not in ("http", "https") or not url.host or url.query or url.fragment:
@@ -65,6 +70,27 @@ def _parse_urls(urls: str | Sequence[str]) -> list[str]:
     if not nodes:
         raise ConfigError("the list of URLs is empty: pass the URL of a node")
     return nodes
+
+
+def _with_scheme(text: str) -> str:
+    if "://" in text:
+        return text
+    return f"http://{text}" if is_loopback(URL(f"http://{text}")) else f"https://{text}"
+
+
+def is_loopback(url: URL) -> bool:
+    """Decides by the text of the host alone, because others may control the answers of DNS."""
+    try:
+        address = ipaddress.ip_address(url.host or "")
+    except ValueError:
+        return url.host == "localhost"
+    return any(address in network for network in LOOPBACK_NETWORKS)
+
+
+def _refuse_plain_text(nodes: list[str]) -> None:
+    for node in nodes:
+        if node.startswith("http:") and not is_loopback(URL(node)):
+            raise ConfigError(f"{node} would get the token in plain text, although a TLS file is set: use https://")
 
 
 def _stored_context(name: str | None, urls: list[str]) -> dict[str, Any]:

@@ -21,7 +21,7 @@ import aiohttp
 from yarl import URL
 
 from . import errors
-from ._config import Config
+from ._config import Config, is_loopback
 from .errors import ApiError, RegentError, Unreachable
 
 CONNECT_TIMEOUT = 2.0
@@ -287,9 +287,9 @@ def _proxy(node: str) -> str | None:
     """Reads the proxy variables. As for the command line, `NO_PROXY` may list networks, and loopback is direct."""
     url, proxies = URL(node), urllib.request.getproxies()
     proxy = proxies.get(url.scheme)
-    if not proxy or url.host == "localhost" or urllib.request.proxy_bypass(f"{url.host}:{url.port}"):
+    if not proxy or is_loopback(url) or urllib.request.proxy_bypass(f"{url.host}:{url.port}"):
         return None
-    for network in ("127.0.0.0/8", "::1", *proxies.get("no", "").split(",")):
+    for network in proxies.get("no", "").split(","):
         with contextlib.suppress(ValueError):
             if ipaddress.ip_address(url.host or "") in ipaddress.ip_network(network.strip(), strict=False):
                 return None
