@@ -69,6 +69,12 @@ class Cluster:
         self.cli("template", "apply", "-f", "-", stdin=json.dumps({"metadata": {"name": name}, "spec": spec}))
 
 
+def trash_of(client: Client, session: str) -> list[str]:
+    """Returns the homes in the trash that a session with this name has left."""
+    homes = client.homes.list()
+    return [home["name"] for home in homes if home["state"] == "trashed" and home["name"].startswith(f"{session}~")]
+
+
 def examples(language: str, document: str = "clients/python/README.md") -> list[str]:
     return re.findall(rf"(?s)```{language}\n(.*?)```", (ROOT / document).read_text())
 
@@ -111,7 +117,7 @@ def start_cluster() -> Iterator[Cluster]:
             # Sessions outlive their agent.
             for session in client.sessions.list():
                 if session.state not in FINAL_STATES:
-                    session.delete()
+                    session.delete(erase=True)
             until(lambda: all(session.state in FINAL_STATES for session in client.sessions.list()))
 
 

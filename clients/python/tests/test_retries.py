@@ -10,7 +10,7 @@ import pytest
 from aiohttp import DefaultResolver, web
 from aiohttp.test_utils import TestServer as Server
 
-from regent_client import AsyncClient, errors
+from regent_client import AsyncClient, AsyncSession, Client, Session, errors
 
 
 @contextlib.asynccontextmanager
@@ -65,3 +65,27 @@ async def test_answer_of_a_node_outranks_later_errors() -> None:
     async with failing_with(["no_quorum"] + [""] * 100) as url, AsyncClient(url, "token", timeout=3) as client:
         with pytest.raises(errors.Unavailable, match="no_quorum"):
             await client.request("GET", "/sessions")
+
+
+@pytest.mark.parametrize("knows_erase", [True, False])
+async def test_with_block_deletes_on_nodes_of_both_versions(knows_erase: bool) -> None:
+    accepted = []
+
+    async def delete(request: web.Request) -> web.Response:
+        if "erase" in request.query and not knows_erase:
+            return web.json_response({"code": "invalid_request", "status": 400}, status=400)
+        accepted.append(request.query_string)
+        return web.json_response({})
+
+    def use_blocking_session(url: str) -> None:
+        with Client(url, "token") as client, Session(AsyncSession(client._inner._transport, record)) as session:
+            session.delete()
+
+    record = {"name": "s", "id": 7}
+    application = web.Application()
+    application.router.add_delete("/api/v1/sessions/s", delete)
+    async with Server(application) as server, AsyncClient(url := f"127.0.0.1:{server.port}", "token") as client:
+        async with AsyncSession(client._transport, record) as session:
+            await session.delete()
+        await asyncio.to_thread(use_blocking_session, url)
+    assert accepted == ["id=7", "id=7&erase=true" if knows_erase else "id=7"] * 2

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import UnionType
 
 import pytest
-from cluster import PATIENCE, Cluster, until
+from cluster import PATIENCE, Cluster, trash_of, until
 
 import regent_client
 from regent_client import AsyncClient, Client, ExecResult, Session, errors, records
@@ -342,6 +342,23 @@ def test_persistent_home_outlives_its_sessions(client: Client) -> None:
     assert client.homes.undelete("notes")["state"] == "persistent"
     assert client.homes.delete("notes", now=True)["state"] == "deleting"
     until(lambda: all(home["name"] != "notes" for home in client.homes.list()))
+
+
+def test_only_a_with_block_or_erase_skips_the_trash(client: Client) -> None:
+    sessions = deleted, erased, block = [client.sessions.create("workspace") for _ in range(3)]
+    for session in sessions:
+        session.write_file("f", b"kept")
+    deleted.delete()
+    erased.delete(erase=True)
+    with block:
+        pass
+    for session in sessions:
+        session.wait("terminated")
+    assert trash_of(client, erased.name) == trash_of(client, block.name) == []
+    [home] = trash_of(client, deleted.name)
+    client.homes.undelete(home, new="undeleted")
+    with client.sessions.create("workspace", home="undeleted") as later:
+        assert later.read_file("f") == b"kept"
 
 
 def test_snapshots_keep_earlier_files(client: Client, tmp_path: Path) -> None:

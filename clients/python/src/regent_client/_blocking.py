@@ -241,7 +241,7 @@ class Connection(_Wrapper[AsyncConnection]):
 
 
 class Session(_Wrapper[AsyncSession]):
-    """A session. `record` is its JSON as last read. As a context manager, it deletes the session at the end."""
+    """A session. `record` is its JSON as last read. The end of a `with` block calls `delete(erase=True)`."""
 
     @property
     def name(self) -> str:
@@ -272,7 +272,7 @@ class Session(_Wrapper[AsyncSession]):
 
     def __exit__(self, *_: object) -> None:
         if self._pid == os.getpid():  # a forked child must not delete the session of its parent
-            self.delete()
+            self.delete(erase=True)
 
     refresh = _call(AsyncSession.refresh)
     wait = _call(AsyncSession.wait)

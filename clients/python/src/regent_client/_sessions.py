@@ -35,6 +35,7 @@ from .errors import (
     Busy,
     CommandFailed,
     Forbidden,
+    InvalidRequest,
     NotFound,
     RegentError,
     SessionEnded,
@@ -149,7 +150,7 @@ class AsyncSessions:
 
 
 class AsyncSession:
-    """A session. `record` is its JSON as last read. As a context manager, it deletes the session at the end."""
+    """A session. `record` is its JSON as last read. The end of a `with` block calls `delete(erase=True)`."""
 
     def __init__(self, transport: Transport, record: dict[str, Any]) -> None:
         self.name: str = record["name"]
@@ -178,7 +179,7 @@ class AsyncSession:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self.delete()
+        await self.delete(erase=True)
 
     async def refresh(self) -> None:
         """Reads the record. Raises `NotFound` if it is gone, also if a later session has the name."""
@@ -216,14 +217,24 @@ class AsyncSession:
     def _describe(self) -> str:
         return ": ".join(filter(None, [f"session {self.name} is {self.state}", self.record.get("reason")]))
 
-    async def delete(self) -> None:
-        """Ends the session and deletes its files, except a persistent home. Returns before it has ended."""
-        with contextlib.suppress(NotFound):
-            await self._act("DELETE")
+    async def delete(self, *, erase: bool = False) -> None:
+        """Ends the session, and returns before it has ended. A persistent home stays.
 
-    async def _act(self, method: str, *action: str, body: Any = None) -> None:
+        A temporary home goes to the trash for 7 days. It is erased with `erase`, or if the request or the template
+        of the session has set `persistentHome` to false.
+        """
+        with contextlib.suppress(NotFound):
+            try:
+                await self._act("DELETE", erase=erase)
+            except InvalidRequest:
+                if not erase:
+                    raise
+                # A node of the previous version rejects the parameter. Its cluster erases every temporary home.
+                await self._act("DELETE")
+
+    async def _act(self, method: str, *action: str, body: Any = None, **query: object) -> None:
         # The id protects a later session with this name.
-        await self._transport.call(method, self._route(*action, id=self.record.get("id")), body)
+        await self._transport.call(method, self._route(*action, id=self.record.get("id"), **query), body)
 
     async def set_lifetime(self, seconds: float) -> None:
         """Lets the cluster end the session `seconds` from now, in place of any earlier limit."""
