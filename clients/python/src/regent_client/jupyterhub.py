@@ -1,6 +1,9 @@
 """Spawner for JupyterHub. Requires the extra `jupyterhub`.
 
 The Hub forwards a port of its loopback address to each server, so its proxy must run on the same machine.
+
+Each server has a persistent home. Its name has a random part, and is stored with the Hub's record of the server. So the
+home follows a user who is renamed, and neither a later user with that name nor a user of another Hub gets it.
 """
 
 import asyncio
@@ -17,7 +20,7 @@ from traitlets import Bool, Dict, Unicode, default
 from . import AsyncClient, AsyncSession, RegentError
 from ._sessions import FINAL_STATES
 from ._transport import backoff, is_retryable, now
-from .errors import NotFound, SessionEnded
+from .errors import NotFound, QuotaExceeded, SessionEnded
 
 # `$PORT` is known only inside the session.
 SCRIPT = 'export JUPYTERHUB_SERVICE_URL="http://127.0.0.1:$PORT$JUPYTERHUB_SERVICE_PREFIX"; exec "$@"'
@@ -32,10 +35,12 @@ class RegentSpawner(Spawner):
     as_user = Bool(
         False,
         help="""Create each session for the Regent user with the name of the Hub user. Needs an operator's token.
-        Otherwise all sessions belong to one Regent user, and have no persistent home, because they would share it.""",
+        Otherwise all sessions and homes belong to the Hub's Regent user, and count against its limits.""",
     ).tag(config=True)
     session_fields = Dict(help="Further arguments of `sessions.create`, such as `tags`.").tag(config=True)
 
+    # Home that the spawner has named for this server. Unlike the session, it stays in the state after a stop.
+    _home: str | None = None
     _session_name: str | None = None
     _session_id: int | None = None
     _forward: tuple[contextlib.AsyncExitStack, int] | None = None
@@ -50,11 +55,13 @@ class RegentSpawner(Spawner):
 
     def get_state(self) -> dict[str, Any]:
         session = {"session": self._session_name, "session_id": self._session_id}
-        return {**super().get_state(), **(session if self._session_name else {})}
+        home = {"home": self._home}
+        return {**super().get_state(), **(session if self._session_name else {}), **(home if self._home else {})}
 
     def load_state(self, state: dict[str, Any]) -> None:
         super().load_state(state)
         self._session_name, self._session_id = state.get("session"), state.get("session_id")
+        self._home = state.get("home")
 
     def clear_state(self) -> None:
         super().clear_state()
@@ -65,15 +72,25 @@ class RegentSpawner(Spawner):
             "cpu": f"{round(self.cpu_limit * 1000)}m" if self.cpu_limit else None,
             "memory": str(self.mem_limit) if self.mem_limit else None,
             **self.session_fields,
-            **({"user": self.user.name} if self.as_user else {"persistent_home": False, "home": None}),
+            "user": self._owner(),
+            "home": self._choose_home(),
         }
-        if self.name and await self._has_persistent_home(fields):
-            fields["home"] = _home_of_named_server(fields.get("home") or self.template, self.name)
         args = [SCRIPT, "sh", *self.cmd, *self.get_args()]
-        name = f"{_readable(f'hub-{self.user.name}-{self.name}', 43)}-{secrets.token_hex(6)}"
+        name = self._new_name()
         fields |= {"name": name, "args": args, "env": self.get_env()}
         self._remember(name, None)
-        session = await self._client.sessions.create(self.template, wait=False, **fields)
+        try:
+            session = await self._client.sessions.create(self.template, wait=False, **fields)
+        except QuotaExceeded as error:
+            if self.as_user:
+                raise
+            # The cluster's own advice is to delete a home or a session, which belongs to another user of the Hub.
+            self.log.error("failed to start a server within the limits of the Hub's Regent user: %s", error)
+            detail = (
+                "all servers of this Hub count against the limits of one Regent user, and one limit is reached; "
+                "ask the Hub's admin to raise that user's quota or, for more than 100 homes, to make it an operator"
+            )
+            raise QuotaExceeded({**error.problem, "detail": detail}) from error
         self._remember(name, session.id)
         await session.wait(timeout=self.start_timeout)
         return await self.get_url()
@@ -84,11 +101,24 @@ class RegentSpawner(Spawner):
         self.orm_spawner.state = self.get_state()
         self.user.db.commit()
 
-    async def _has_persistent_home(self, fields: dict[str, Any]) -> bool:
-        if fields.get("home") or fields.get("persistent_home") is not None:
-            return bool(fields.get("home") or fields["persistent_home"])
-        template = await self._client.request("GET", f"/templates/{self.template}")
-        return bool(template["manifest"]["spec"].get("persistentHome"))
+    def _owner(self) -> str | None:
+        """Returns the Regent user of the session and its home, or `None` for the user of the Hub's token."""
+        owner: str | None = self.user.name if self.as_user else self.session_fields.get("user")
+        return owner
+
+    def _choose_home(self) -> str | None:
+        """Returns the persistent home of this server, or `None` if the configuration asks for a temporary one."""
+        if self.session_fields.get("persistent_home") is False:
+            return None
+        # Without `as_user`, all users of the Hub would share the configured home.
+        configured: str | None = self.session_fields.get("home")
+        if self.as_user and configured:
+            return _home_of_named_server(configured, self.name) if self.name else configured
+        self._home = self._home or self._new_name()
+        return self._home
+
+    def _new_name(self) -> str:
+        return f"{_readable(f'hub-{self.user.name}-{self.name}', 43)}-{secrets.token_hex(6)}"
 
     async def get_url(self) -> str:
         """Opens the forward. The Hub also calls this after its own restart, and then updates its proxy."""
@@ -122,6 +152,18 @@ class RegentSpawner(Spawner):
             # The next server of the user may need the same home, which is in use until the session has ended.
             with contextlib.suppress(NotFound, SessionEnded):
                 await self._session().wait("terminated")
+
+    async def delete_forever(self) -> None:
+        """Moves the home to the trash. The Hub calls this when it deletes a user or removes a named server."""
+        if self._home is None:
+            return
+        try:
+            await self._client.homes.delete(self._home, user=self._owner())
+        except NotFound:
+            pass
+        except RegentError:
+            self.log.error("failed to delete home %s; delete it yourself", self._home)
+            raise
 
     async def _delete_session(self) -> None:
         """Retries during an outage. The Hub forgets the session even if `stop` fails, so its home would stay in use."""
