@@ -387,6 +387,14 @@ def test_snapshots_keep_earlier_files(client: Client, tmp_path: Path) -> None:
             client.homes.snapshot("draft", "broken")
 
 
+def test_export_of_a_save_that_lacks_files_fails(client: Client, tmp_path: Path) -> None:
+    with client.sessions.create("workspace", home="lacking") as session:
+        session.exec(["mkdir", "-p", "deep/" * 300])
+        with pytest.warns(UserWarning, match="~/deep"), pytest.raises(errors.SaveFailed, match="may be incomplete"):
+            client.homes.export("lacking", tmp_path / "home.tar")
+    assert os.listdir(tmp_path) == ["home.tar.partial"]
+
+
 def has_type(value: typing.Any, expected: typing.Any) -> bool:
     origin, arguments = typing.get_origin(expected), typing.get_args(expected)
     if typing.is_typeddict(expected) and isinstance(value, dict):

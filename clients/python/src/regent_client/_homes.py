@@ -14,6 +14,8 @@ from .records import HomeRecord, SavedFile, Snapshot
 POLL_INTERVAL = 0.1  # Seconds, as all times below.
 # Time without progress after which a call stops waiting.
 PROGRESS_TIMEOUT = 600.0
+# Header of an export whose save lacks files, or has earlier versions of them.
+SKIPPED_HEADER = "X-Regent-Skipped"
 
 # Receives each step of a save or a revert as text.
 Progress = Callable[[str], object] | None
@@ -85,7 +87,10 @@ class AsyncHomes:
         return cast(HomeRecord, await self._transport.call("POST", route("homes", name, "clone", user=user), body))
 
     async def export(self, name: str, local: StrPath, *, snapshot: str | None = None, user: str | None = None) -> None:
-        """Writes a snapshot, or else a new save, to a tar file. The file gets its name when it is complete."""
+        """Writes a snapshot, or else a new save, to a tar file. The file gets its name when it is complete.
+
+        If the save lacks files, the others stay in `LOCAL.partial`, and the call raises `SaveFailed`.
+        """
         if snapshot is None:
             await self.snapshot(name, None, user=user)
         local = Path(local).expanduser()
@@ -96,9 +101,13 @@ class AsyncHomes:
                 with partial.open("wb") as file:
                     while chunk := await read_chunk(response, PROGRESS_TIMEOUT):
                         await asyncio.to_thread(file.write, chunk)
-            partial.replace(local)
-        finally:
+            if SKIPPED_HEADER not in response.headers:
+                partial.replace(local)
+                return
+        except BaseException:
             partial.unlink(missing_ok=True)
+            raise
+        raise _incomplete(partial, response.headers[SKIPPED_HEADER])
 
     async def history(self, name: str, *, user: str | None = None) -> Sequence[Snapshot]:
         """Returns the automatic saves and the snapshots, newest first. Each `snapshot` argument takes their names."""
@@ -126,13 +135,21 @@ class AsyncHomes:
         max_bytes: int = 4 << 30,
         max_files: int = 200_000,
     ) -> None:
-        """Copies a file or folder of a save, or else of the last one, so that it has the path `local`."""
+        """Copies a file or folder of a save, or else of the last one, so that it has the path `local`.
+
+        If the save lacks files, the copy gets the path `LOCAL.partial`, and the call raises `SaveFailed`.
+        """
         if not path.strip("./"):
             raise ValueError("name a file or folder; `export` gets a whole home")
         target = route("homes", name, "export", path=path, snapshot=snapshot, user=user)
         async with await self._transport.download(target) as response:
             archive = _archive.Reader(lambda: read_chunk(response, PROGRESS_TIMEOUT), max_bytes)
-            await _archive.extract(archive, Path(local).expanduser(), max_files)
+            local = Path(local).expanduser()
+            if SKIPPED_HEADER in response.headers:
+                partial = Path(f"{local}.partial")
+                await _archive.extract(archive, partial, max_files)
+                raise _incomplete(partial, response.headers[SKIPPED_HEADER])
+            await _archive.extract(archive, local, max_files)
 
     async def delete_snapshot(self, name: str, snapshot: str, *, user: str | None = None) -> None:
         await self._transport.call("DELETE", route("homes", name, "snapshots", snapshot=snapshot, user=user), once=True)
@@ -153,3 +170,9 @@ class AsyncHomes:
                 await asyncio.sleep(POLL_INTERVAL)
                 home = await self.get(home["name"], user=home["user"])
         return home
+
+
+def _incomplete(partial: Path, skipped: str) -> errors.SaveFailed:
+    return errors.SaveFailed(
+        f"{partial} may be incomplete, because the save lacks files or has earlier versions of them: {skipped}"
+    )

@@ -20,7 +20,7 @@ class Unreachable(RegentError):
 
 
 class SaveFailed(RegentError):
-    """An agent could not save or restore a home."""
+    """An agent could not save or restore a home, or a save lacks files."""
 
 
 class StreamError(RegentError):
