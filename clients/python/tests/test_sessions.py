@@ -408,13 +408,15 @@ def has_type(value: typing.Any, expected: typing.Any) -> bool:
     return expected is typing.Any or type(value) is (origin or expected)
 
 
-def test_secret_becomes_a_variable(client: Client) -> None:
-    secret = client.secrets.set("key", "hunter2\n")
+@pytest.mark.parametrize(("value", "stored"), [(" a \r\n\n", " a "), ("a\nb\n\n", "a\nb\n\n")])
+def test_secret_becomes_a_variable(client: Client, value: str, stored: str) -> None:
+    secret = client.secrets.set("key", value)
     assert has_type(secret, records.SecretRecord)
     assert (client.secrets.list(), client.secrets.list(scope="templates")) == ([secret], [])
     with client.sessions.create("sleep", secrets={"API_KEY": "key"}) as session:
-        assert session.run('printf %s "$API_KEY"').stdout == "hunter2\n"
+        found = session.run('printf %s "$API_KEY"').stdout
     client.secrets.delete("key")
+    assert found == stored
     with pytest.raises(errors.ApiError, match="secret key does not exist"):
         client.sessions.create("sleep", secrets={"API_KEY": "key"})
 
