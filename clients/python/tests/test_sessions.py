@@ -285,6 +285,19 @@ def test_life_cycle(client: Client) -> None:
         session.wait()
 
 
+def test_no_argument_overrides_another_one(client: Client) -> None:
+    conflicts: list[dict[str, typing.Any]] = [
+        {"idle_timeout": "1h", "idleTimeout": "2h"},
+        {"lifetime": 60, "maxSessionDuration": "2h"},
+        {"memory": "64Mi", "resources": {"memory": "128Mi"}},
+    ]
+    for arguments in conflicts:
+        with pytest.raises(ValueError, match="only one"):
+            client.sessions.create("workspace", **arguments)
+    with client.sessions.create("workspace", memory="64Mi", resources={"cpu": "2"}) as session:
+        assert (session.record["resources"]["memory"], session.record["resources"]["cpu"]) == ("64Mi", "2")
+
+
 def test_cluster_ends_a_forgotten_session(client: Client) -> None:
     extended = client.sessions.create("workspace", lifetime=3600)
     assert extended.record["maxSessionDuration"] == "1h"

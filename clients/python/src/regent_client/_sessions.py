@@ -93,13 +93,15 @@ class AsyncSessions:
         `fields` are further fields of `POST /sessions`: `idle_timeout="1h"` sets `idleTimeout`.
         """
         resources = _given(cpu=cpu, memory=memory, gpu=gpu, disk=disk)
-        fields = {"env": env and dict(env), "args": args, "tags": tags, "resources": resources, **fields}
+        for resource, amount in (fields.get("resources") or {}).items():
+            _set_once(resources, resource, amount)
+        fields |= {"env": env and dict(env), "args": args, "tags": tags, "resources": resources}
         fields |= {"name": name, "home": home, "size": size, "secrets": dict(secrets) if secrets else None}
-        if lifetime is not None:
-            if fields.get("max_session_duration"):
-                raise ValueError("lifetime sets max_session_duration: pass only one of them")
-            fields["max_session_duration"] = f"{math.ceil(lifetime)}s"
         body = _given(**fields)
+        if lifetime is not None:
+            if body.get("maxSessionDuration"):
+                raise ValueError("lifetime sets max_session_duration: pass only one of them")
+            body["maxSessionDuration"] = f"{math.ceil(lifetime)}s"
         body["template"], key = template, new_key()
 
         async def post(node: int) -> Any:
@@ -547,7 +549,18 @@ def _decoded(result: ExecResult[bytes]) -> tuple[int, str, str]:
 
 def _given(**fields: Any) -> dict[str, Any]:
     """Returns the fields that are not `None`, under their names in the API."""
-    return {_camel_case(field): value for field, value in fields.items() if value is not None}
+    given: dict[str, Any] = {}
+    for field, value in fields.items():
+        _set_once(given, _camel_case(field), value)
+    return given
+
+
+def _set_once(fields: dict[str, Any], name: str, value: object) -> None:
+    if value is None:
+        return
+    if name in fields:
+        raise ValueError(f"two arguments set {name}: pass only one of them")
+    fields[name] = value
 
 
 def _camel_case(name: str) -> str:
