@@ -16,7 +16,7 @@ from agents.sandbox.entries import File
 from agents.sandbox.errors import ExecTimeoutError, WorkspaceReadNotFoundError
 from agents.sandbox.snapshot import LocalSnapshotSpec, NoopSnapshotSpec
 from agents.testing import ModelCall, ModelStep, ScriptedModel, assistant_message, function_call
-from cluster import Cluster
+from cluster import Cluster, trash_of
 
 from regent_client import AsyncClient, Client
 from regent_client.openai_agents import RegentSandboxClient
@@ -178,3 +178,35 @@ async def test_commands_extend_the_lifetime(config: RunConfig, client: Client, m
 
     monkeypatch.setattr("regent_client.openai_agents.RENEWALS_PER_LIFETIME", float("inf"))
     await Runner.run(agent_of(script()), "work", run_config=config)
+
+
+async def test_workspace_survives_a_restart(config: RunConfig, client: Client) -> None:
+    def script() -> Script:
+        answer = yield from finish("exec_command", cmd="echo kept > notes; echo $REGENT_SESSION")
+        session = client.sessions.get(answer.split()[-1])
+        session.restart()
+        session.wait()
+        assert "Output:\nkept" in (yield from finish("exec_command", cmd="cat notes"))
+
+    await Runner.run(agent_of(script()), "work", run_config=config)
+
+
+async def test_run_leaves_its_home_in_the_trash(cluster: Cluster, client: Client) -> None:
+    sandboxes = RegentSandboxClient(AsyncClient(cluster.urls, cluster.token), "workspace")
+    async with await sandboxes.create() as sandbox:
+        await sandbox.write(Path("notes"), io.BytesIO(b"kept"))
+        session = client.sessions.get(sandbox.state.model_dump()["session_name"])
+    session.wait("terminated")
+    assert trash_of(client, session.name)
+
+
+@pytest.mark.parametrize("home", [None, "runs"])
+async def test_runs_share_no_workspace(cluster: Cluster, client: Client, home: str | None) -> None:
+    cluster.template("lasting", command=["sleep", "infinity"], persistentHome=True)
+    sandboxes = RegentSandboxClient(AsyncClient(cluster.urls, cluster.token), "lasting", home=home)
+    for _ in range(2):
+        async with await sandboxes.create() as sandbox:
+            assert (await sandbox.exec("mkdir only-once")).exit_code == 0
+            session = client.sessions.get(sandbox.state.model_dump()["session_name"])
+            assert session.home == home
+        session.wait("terminated")

@@ -20,11 +20,9 @@ from agents.sandbox.snapshot import SnapshotBase, SnapshotSpec, resolve_snapshot
 from . import AsyncClient, AsyncJob, AsyncSession, RegentError
 from ._process import CANNOT_START, REGENT_FAILED, TIMED_OUT
 from ._sessions import FINAL_STATES
-from ._transport import log
+from ._transport import log, route
 from .errors import CommandFailed, InvalidRequest, NotFound, OutcomeUnknown, StreamError
 
-# Sessions do not run as root, and cannot create the SDK's default, /workspace.
-DEFAULT_ROOT = "/tmp/workspace"
 MAX_WORKSPACE_BYTES = 1 << 30
 # Limit of one answer to the model, unless the model sets another one.
 MAX_OUTPUT_TOKENS = 10_000
@@ -40,9 +38,13 @@ class RegentSandboxState(SandboxSessionState):
     session_name: str
     # Id of the session in Regent. `session_id` belongs to the SDK.
     regent_id: int
+    # False if the caller's manifest has set a root.
+    is_root_in_home: bool = False
 
 
 class RegentSandboxSession(BaseSandboxSession):
+    state: RegentSandboxState
+
     def __init__(self, session: AsyncSession, state: RegentSandboxState, lifetime: float | None) -> None:
         self.session = session
         self.state = state
@@ -50,6 +52,14 @@ class RegentSandboxSession(BaseSandboxSession):
         self._renew_at = 0.0
         # Commands whose end the model has not seen, and whether each has a terminal.
         self._jobs: dict[int, tuple[AsyncJob, bool]] = {}
+
+    async def _locate_workspace(self) -> None:
+        """Sets the root of the manifest. The path of the home depends on the session and its agent."""
+        if self.state.is_root_in_home:
+            # The SDK clears a workspace before it restores a snapshot, and a persistent home may have other files.
+            suffix = f"-{self.state.session_id.hex[:12]}" if self.session.home else ""
+            root = await self.session._expand(f"~/workspace{suffix}")
+            self.state.manifest = self.state.manifest.model_copy(update={"root": root})
 
     async def _prepare_backend_workspace(self) -> None:
         await self._checked(["mkdir", "-p", "--", self.state.manifest.root])
@@ -136,8 +146,9 @@ class RegentSandboxSession(BaseSandboxSession):
         if exit_code is not None:
             self._jobs.pop(number, None)
         if exit_code == CANNOT_START:
-            # A restart or the model may have deleted the workspace, without which no command starts.
+            # The workspace may have been deleted or moved, and no command starts without it.
             with contextlib.suppress(RegentError, sdk_errors.ExecNonZeroError):
+                await self._locate_workspace()
                 await self._prepare_backend_workspace()
         text, tokens = pty_types.truncate_text_by_tokens(await job.read() + notice, max_tokens or MAX_OUTPUT_TOKENS)
         return PtyExecUpdate(number if exit_code is None else None, text.encode(), exit_code, tokens)
@@ -197,8 +208,7 @@ class RegentSandboxClient(BaseSandboxClient[None]):
         self._client = client
         self._template = template
         self._lifetime = fields.setdefault("lifetime", None if "max_session_duration" in fields else LIFETIME)
-        # Runs must not share the persistent home of a template, unless the caller asks for it.
-        self._fields = fields if fields.get("home") else {"persistent_home": False, **fields}
+        self._fields = fields
 
     async def create(
         self,
@@ -208,15 +218,15 @@ class RegentSandboxClient(BaseSandboxClient[None]):
         options: None = None,
     ) -> SandboxSession:
         manifest, key = manifest or Manifest(), uuid.uuid4()
-        if "root" not in manifest.model_fields_set:
-            manifest = manifest.model_copy(update={"root": DEFAULT_ROOT})
         self._validate_manifest_for_create(manifest)
         stored = resolve_snapshot(snapshot, str(key))
-        session = await self._client.sessions.create(self._template, **self._fields)
+        session = await self._create_session()
         state = RegentSandboxState(
             session_id=key, manifest=manifest, snapshot=stored, session_name=session.name, regent_id=session.id
         )
-        return self._wrap_session(RegentSandboxSession(session, state, self._lifetime))
+        # Sessions cannot create the SDK's default, /workspace, and only their home survives a restart.
+        state.is_root_in_home = "root" not in manifest.model_fields_set
+        return await self._sandbox_in_new(session, state)
 
     async def resume(self, state: SandboxSessionState) -> SandboxSession:
         """Continues in the same session if it still exists. Otherwise the SDK restores its snapshot in a new one."""
@@ -228,9 +238,28 @@ class RegentSandboxClient(BaseSandboxClient[None]):
         if await sandbox.running():
             sandbox._set_start_state_preserved(True)
             return self._wrap_session(sandbox)
-        session = await self._client.sessions.create(self._template, **self._fields)
+        session = await self._create_session()
         state.session_name, state.regent_id, state.workspace_root_ready = session.name, session.id, False
-        return self._wrap_session(RegentSandboxSession(session, state, self._lifetime))
+        return await self._sandbox_in_new(session, state)
+
+    async def _create_session(self) -> AsyncSession:
+        """Keeps runs from sharing the persistent home of a template, unless the caller asks for it."""
+        fields = dict(self._fields)
+        if all(fields.get(name) is None for name in ("home", "persistent_home", "persistentHome")):
+            template = await self._client._transport.call("GET", route("templates", self._template))
+            # Only set where it is needed, because it also keeps the home out of the trash.
+            if template["manifest"]["spec"].get("persistentHome"):
+                fields["persistent_home"] = False
+        return await self._client.sessions.create(self._template, **fields)
+
+    async def _sandbox_in_new(self, session: AsyncSession, state: RegentSandboxState) -> SandboxSession:
+        sandbox = RegentSandboxSession(session, state, self._lifetime)
+        try:
+            await sandbox._locate_workspace()
+        except BaseException:
+            await session.delete()  # the SDK does not know it yet
+            raise
+        return self._wrap_session(sandbox)
 
     async def delete(self, session: SandboxSession) -> SandboxSession:
         await session._inner.shutdown()
