@@ -15,6 +15,7 @@ deploy/release/version.sh > /dev/null
 need npm "Node.js 20.19 or newer"
 need helm "Helm 3.9 or newer"
 need dpkg-deb "Debian or Ubuntu in a virtual machine or container, and build there"
+[ -d /usr/share/ca-certificates/mozilla ] || die "the image needs the certificates of the public CAs; install the package ca-certificates"
 python3 -c 'import ensurepip' || die "Python cannot create environments; install the package python3-venv"
 "${DOCKER:-docker}" version > /dev/null || die "no Docker engine answers; start one, which builds the image"
 for arch; do

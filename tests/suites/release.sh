@@ -187,9 +187,46 @@ case_images() {
     container=$($DOCKER create --platform "linux/$arch" "$image")
     $DOCKER cp "$container:/bin/regent" - | tar -xO | cmp - "$arch/regent"
     $DOCKER cp "$container:/usr/share/doc/regent/THIRD-PARTY-LICENSES.txt" - | tar -xO | cmp - "$arch/THIRD-PARTY-LICENSES.txt"
-    [ "$arch" != "$native" ] || equal "$($DOCKER run --rm --read-only --network none "$image" version)" "regent $version"
+    $DOCKER cp "$container:/etc/ssl/certs" - | tar -xO > roots.pem
+    check_roots
+    $DOCKER cp "$container:/usr/share/doc/ca-certificates/copyright" - | tar -xO | grep -F 'Mozilla Public License' > /dev/null
+    [ "$arch" = "$native" ] || continue
+    equal "$($DOCKER run --rm --read-only --network none "$image" version)" "regent $version"
+    check_trust "$image"
   done
 }
+
+# The image must trust Let's Encrypt and Amazon, but no private CA of the machine that built it.
+check_roots() {
+  local file
+  for file in /usr/share/ca-certificates/mozilla/{ISRG_Root_X1,Amazon_Root_CA_1}.crt; do
+    grep -qxF "$(sed -n 2p "$file")" roots.pem || die "the image lacks $file"
+  done
+  for file in /usr/local/share/ca-certificates/*.crt; do
+    [ ! -e "$file" ] || ! grep -qxF "$(grep -m 1 ^MI "$file")" roots.pem || die "the image trusts $file"
+  done
+}
+
+# Regression: without CA certificates, a node with a bucket did not start, and no client trusted a public CA.
+check_trust() {
+  "$native/regent" ca --out ca > /dev/null
+  (umask 077; echo regent_the-first-admin-of-this-test > ca/admin.token)
+  chown -R 65532:65532 ca
+  local node
+  # Nothing listens at the endpoint. A node serves while its bucket is down.
+  node=$($DOCKER run --detach --read-only --network none --volume /data --volume "$PWD/ca:/etc/regent:ro" --env REGENT_DATA=/data \
+    --env AWS_ENDPOINT=https://127.0.0.1:1 --env AWS_ACCESS_KEY_ID=id --env AWS_SECRET_ACCESS_KEY=key "$1" \
+    server --node-id 1 --http 127.0.0.1:8000 --peer 127.0.0.1:7000 --members 1=127.0.0.1:7000 --home-store s3://bucket/homes \
+    --tls-ca /etc/regent/ca.pem --tls-ca-key /etc/regent/ca.key --bootstrap-token-file /etc/regent/admin.token)
+  eventually "the node" serves_or_ended "$node"
+  $DOCKER exec "$node" regent whoami > /dev/null || die "the node with a bucket ended: $($DOCKER logs "$node" 2>&1)"
+
+  local run=("$DOCKER" run --rm --network "container:$node" --env "REGENT_TOKEN=$(cat ca/admin.token)")
+  local client=("$1" whoami --url https://127.0.0.1:8000)
+  refuses UnknownIssuer "${run[@]}" "${client[@]}"
+  prints admin "${run[@]}" --volume "$PWD/ca/ca.pem:/etc/ssl/certs/own.pem:ro" "${client[@]}"
+}
+serves_or_ended() { $DOCKER exec "$1" regent whoami || [ "$($DOCKER inspect --format '{{.State.Running}}' "$1")" = false ]; }
 
 # The suite `helm` installs the chart.
 case_chart() {
