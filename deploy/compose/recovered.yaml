@@ -8,8 +8,9 @@ services:
       REGENT_MEMBERS: 1=node-1:7000
       # A subfolder, because the recovery renames a temporary folder to this path, which is impossible for a volume's
       # root.
-      REGENT_DATA: /data/node
-    volumes: ["recovered:/data"]
+      REGENT_DATA: /recovered/node
+    # The old volume stays at /data, because it has the saves of homes. If that of node 2 is left, add "node-2:/data".
+    volumes: ["recovered:/recovered"]
 
   # No longer started. Their volumes belong to the old cluster, and the new one rejects them.
   node-2:

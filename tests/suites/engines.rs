@@ -2,5 +2,6 @@
 
 mod compose;
 mod docker;
+mod homes;
 mod swarm;
 mod systemd;

@@ -7,6 +7,7 @@ use regent_client::{Client, Trust};
 use regent_harness::docker::Engine;
 use regent_harness::{eventually, require_programs};
 
+use super::homes::{assert_home_is_saved, save_a_home};
 use crate::engines::deployment::{
     ADMIN_TOKEN, assert_session_opens, assert_tls_only, cluster_folder, create_running_session,
     delete_session, deploy, group_of, manual_commands, register_agent, run_regent, wait_for_members,
@@ -136,6 +137,11 @@ async fn compose_runs_a_cluster_and_removes_it() {
     engine.docker(&["start", &containers[0]]);
     wait_until_serving(engine, &containers[0], 3).await;
     delete_session(engine, &containers[2], &session).await;
+
+    save_a_home(engine, &containers[0]).await;
+    project.compose(&["down"]);
+    project.compose(&["up", "--detach"]);
+    assert_home_is_saved(engine, &project.container("node-1")).await;
 
     project.compose(&["down", "--volumes"]);
     assert_eq!(project.leftovers(), "");

@@ -9,6 +9,7 @@ use regent_harness::eventually;
 use regent_harness::network::{Cut, Network};
 use serde_json::Value;
 
+use super::homes::{assert_home_is_saved, save_a_home};
 use crate::engines::deployment::{
     assert_session_opens, assert_tls_only, cluster_folder, create_running_session, delete_session, deploy,
     group_of, regent_json, register_agent, run_regent, wait_for_members, wait_for_voter, wait_until_serving,
@@ -136,9 +137,12 @@ async fn fault_4_swarm_stack_elects_one_leader_after_each_failure() {
         (&"running".into(), &1.into())
     );
 
+    save_a_home(&engine, &node).await;
+
     // The Swarm replaces the killed container of a node, and the new one uses the same volume.
     second.docker(&["kill", &container(&second, "node-2").await]);
     wait_until_serving(&engine, &node, 3).await;
+    assert_home_is_saved(&engine, &node).await;
 
     // The machine of the leader is lost without a word.
     eventually("node 3 to lead", async || {
