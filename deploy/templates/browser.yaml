@@ -14,6 +14,7 @@ spec:
   persistentHome: true
   onHostLost: restore
   restart: on-failure
+  hibernate: pause
   stopTimeout: 30s
   command: [bash, -ec]
   args:

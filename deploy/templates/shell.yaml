@@ -15,6 +15,7 @@ spec:
   # Downloads that browsers and package managers fetch again.
   saveExclude: [/.cache/pip, /.cache/uv, /.cache/yarn, /.cache/go-build, /.cache/chromium, /.cache/mozilla, /.npm/_cacache, /.cargo/registry]
   onHostLost: restore
+  hibernate: pause
   command: [sleep, infinity]
   defaultResources: {disk: 10Gi}
   sizes:

@@ -1,4 +1,4 @@
-//! Checks files that are installed with the binary: completion scripts, man pages and systemd units.
+//! Checks files that are installed with the binary: completion scripts, man pages, templates and systemd units.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -79,6 +79,25 @@ fn each_command_has_a_man_page() {
     let (code, _, error) = regent(&["man", "--out", file.to_str().unwrap()]);
     assert_eq!(code, Some(1), "a file is not a directory");
     assert!(error.contains("cannot write man pages"), "{error}");
+}
+
+/// Regression: an idle hour ended the programs of `shell` and `browser` on Docker, which stops containers by default.
+#[test]
+fn templates_with_an_image_pause_when_idle() {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/templates");
+    let mut checked = 0;
+    for entry in std::fs::read_dir(folder).unwrap() {
+        let path = entry.unwrap().path();
+        if path.extension().is_none_or(|extension| extension != "yaml") {
+            continue;
+        }
+        let manifest = std::fs::read_to_string(&path).unwrap();
+        if manifest.contains("\n  baseImage:") && manifest.contains("\n  idleTimeout:") {
+            assert!(manifest.contains("\n  hibernate: pause\n"), "{}", path.display());
+            checked += 1;
+        }
+    }
+    assert!(checked > 0, "no template has an image and an idle timeout");
 }
 
 #[test]
