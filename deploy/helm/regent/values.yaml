@@ -19,7 +19,7 @@ nodes:
   ids: []
   # `required` never puts two nodes on one machine. Use `preferred` to try Regent on fewer machines.
   antiAffinity: required
-  # Claim of each node. Kubernetes refuses later changes of these values.
+  # Claim of each node, for its data and 24 hourly backups. Kubernetes refuses later changes of these values.
   storage:
     size: 8Gi
     # [default: that of the cluster]

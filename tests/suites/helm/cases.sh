@@ -186,6 +186,7 @@ plain_manifests_keep_their_secrets() {
     connect plain-regent plain-regent-cluster
     eventually regent token list > /dev/null
   )
+  eventually has_written_backup plain-regent-0
   before=$(secrets)
   # Hides the Secrets from the Job, as if a concurrent run had created them after its start.
   edit='s/secretName: /&absent-/' apply_plain Failed
@@ -206,7 +207,7 @@ plain_manifests_keep_their_secrets() {
 apply_plain() {
   local job=(-l app.kubernetes.io/name=plain-regent-secrets)
   helm template plain "$root/deploy/helm/regent" --kube-version 1.34.0 --values "$root/tests/suites/helm/values.yaml" \
-    --values machine.yaml --set nodes.replicas=1,agent.enabled=false,ingress.enabled=false |
+    --values machine.yaml --set nodes.replicas=1,agent.enabled=false,ingress.enabled=false,nodes.env=null |
     sed "s/backoffLimit: .*/backoffLimit: 0/; ${edit-}" > plain.yaml
   kubectl apply -f plain.yaml > /dev/null
   kubectl wait job "${job[@]}" --for "condition=$1" --timeout "${patience}s"
@@ -396,6 +397,7 @@ budget_allows_an_eviction() { equal "$(kubectl get pdb "$name" -o jsonpath='{.st
 agent_is_online() { regent agent get "$1" -o json | jq -e '.replicas | any(.leader)' > /dev/null; }
 voters_are() { equal "$(regent cluster status -o json | jq -c '[.members[] | select(.voter).id] | sort')" "$1"; }
 is_ready() { equal "$(kubectl get pod "$1" -o jsonpath='{.status.containerStatuses[0].ready}')" true; }
+has_written_backup() { kubectl logs "$1" | grep 'wrote backup.*/data/backups/'; }
 has_no_pods() { equal "$(uids pods)" ''; }
 is_left() { equal "$(kubectl get all,pvc,secret,configmap,sa,role,rolebinding,netpol,ingress,pdb -o name | xargs)" "$1"; }
 

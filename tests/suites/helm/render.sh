@@ -46,6 +46,10 @@ render | holds '.[] | select(.kind == "Secret") | (.data // .stringData) == null
 render | holds '.["Namespace/regent-sessions"].metadata.annotations |
   .["argocd.argoproj.io/sync-options"] == "Prune=false,Delete=false", .["kustomize.toolkit.fluxcd.io/prune"] == "disabled"'
 
+# Regression: no node took backups. A flag would override the variable with which a user chooses another folder.
+render --set 'nodes.ids={1,4,3}' | holds '.["ConfigMap/regent-nodes"].data[] | split("[members]")[0] | test("backup-dir = ./data/")' \
+  'nodes | containers | .args[] | contains("backup") | not'
+
 # The replacement of a node must restart no other pod.
 workloads() { objects | jq '.["StatefulSet/regent", "Deployment/regent-agent"]'; }
 diff <(render | workloads) <(render --set 'nodes.ids={1,4,3}' | workloads)

@@ -40,7 +40,7 @@ spec:
     - {name: http, port: 8000{{ if .Values.ingress.enabled }}, appProtocol: https{{ end }}}
 ---
 # Settings that differ between the pods. They are not part of the pod template, because a change of that restarts all nodes, and
-# a cluster that is replacing one node needs the others.
+# a cluster that is replacing one node needs the others. The folder of backups is here so that a variable can override it.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -52,6 +52,7 @@ data:
   {{- range $nodes }}
   {{ .pod }}.toml: |
     node-id = {{ .id }}
+    backup-dir = "/data/backups"
     {{- if gt (int .id) (int $.Values.nodes.replicas) }}
     join = "https://{{ $name }}-api:8000"
     join-token-file = "/etc/regent/join-{{ .id }}"
