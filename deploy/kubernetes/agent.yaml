@@ -1,20 +1,11 @@
 # An agent without Helm, for nodes that run elsewhere: docs/reference/agents-kubernetes.md. It equals the agent of the Helm chart,
 # which the suite `helm` checks.
+#
+# The namespace of the sessions has their homes, so it is not part of this file, and outlasts `kubectl delete -f`. Create it first:
+#
+#   kubectl create namespace regent-sessions
+#   kubectl label namespace regent-sessions pod-security.kubernetes.io/enforce=restricted
 
-# Sessions have a separate namespace, because the agent can create pods there and a pod can mount every secret of its
-# namespace. A compromised agent can access the sessions and its own token, but no secrets of the nodes.
-apiVersion: v1
-kind: Namespace
-metadata:
-  name: "regent-sessions"
-  labels:
-    # Must match the agent's `--kubernetes-pod-security`: `restricted` (default) or `baseline`.
-    pod-security.kubernetes.io/enforce: restricted
-  annotations:
-    helm.sh/resource-policy: keep
-    argocd.argoproj.io/sync-options: Prune=false,Delete=false
-    kustomize.toolkit.fluxcd.io/prune: disabled
----
 # Denies all connections to the agent's pods, also those from sessions.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

@@ -78,7 +78,8 @@ agent:
 sessions:
   # Namespace for sessions alone [default: NAMESPACE-NAME-sessions, or NAME-sessions if both are equal]
   namespace: ""
-  # If false, create the namespace yourself, with the label pod-security.kubernetes.io/enforce.
+  # If false, and for the output of `helm template`, create the namespace yourself, with the label
+  # pod-security.kubernetes.io/enforce.
   createNamespace: true
   # If false, `helm uninstall` deletes the namespace with all sessions and their homes. So does an upgrade that changes
   # `namespace`, or turns off `createNamespace` or the agent.

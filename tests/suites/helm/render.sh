@@ -43,8 +43,11 @@ diff <(render) <(render)
 render | holds '.[] | select(.kind == "Secret") | (.data // .stringData) == null' \
   '.[].rules[]? | select(.resources == ["secrets"] and .verbs != ["create"]) | has("resourceNames")'
 # Regression: only Helm was told to keep the namespace with the homes.
-render | holds '.["Namespace/regent-sessions"].metadata.annotations |
+render --api-versions v1/Namespace | holds '.["Namespace/regent-sessions"].metadata.annotations | .["helm.sh/resource-policy"] == "keep",
   .["argocd.argoproj.io/sync-options"] == "Prune=false,Delete=false", .["kustomize.toolkit.fluxcd.io/prune"] == "disabled"'
+# Regression: `kubectl delete -f` deleted that namespace.
+render | holds '.[] | .kind != "Namespace" and .kind != "PersistentVolumeClaim"'
+render --set sessions.keepNamespace=false | holds 'has("Namespace/regent-sessions")'
 
 # Regression: no node took backups. A flag would override the variable with which a user chooses another folder.
 render --set 'nodes.ids={1,4,3}' | holds '.["ConfigMap/regent-nodes"].data[] | split("[members]")[0] | test("backup-dir = ./data/")' \

@@ -6,7 +6,12 @@
 {{- range include "regent.nodes" . | fromJsonArray -}}
   {{- $servers = append $servers (printf "https://%s.%s:8000" .pod $name) -}}
 {{- end -}}
-{{- if .Values.sessions.createNamespace -}}
+{{- /*
+`kubectl delete -f` ignores the annotations below, and would delete all homes with the namespace. So manifests for kubectl lack it.
+The list of APIs has kinds only if it comes from a cluster, as with `helm install`.
+*/ -}}
+{{- $isForKubectl := not (.Capabilities.APIVersions.Has "v1/Namespace") -}}
+{{- if and .Values.sessions.createNamespace (not (and $isForKubectl .Values.sessions.keepNamespace)) -}}
 # Sessions have a separate namespace, because the agent can create pods there and a pod can mount every secret of its
 # namespace. A compromised agent can access the sessions and its own token, but no secrets of the nodes.
 apiVersion: v1
