@@ -163,8 +163,10 @@ case_deb() {
   equal "$(property regent ActiveState) $(property regent-agent@one ActiveState)" "inactive inactive"
   prints "keeping /var/lib/regent;" inside 'dpkg --purge regent'
   equal "$(inside 'find /etc/systemd /etc/needrestart -name "regent*" 2> /dev/null || true')" ''
-  # The cluster survives even a purge.
-  inside "dpkg --install next.deb; systemctl start regent; regent session get $session"
+  # The cluster, its homes and their saves survive even a purge.
+  inside "dpkg --install next.deb; systemctl start regent regent-agent@one; regent session get $session"
+  eventually "the home" inside 'regent session exec original -- grep hello note'
+  prints note inside 'regent home ls original@first'
 }
 
 # Regression: only the static binary needs /dev/urandom, which the sandbox of saves lacked.
