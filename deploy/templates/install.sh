@@ -217,6 +217,15 @@ install_code_server() {
   in_browser='.with({scheme:"vscode-userdata"}),"Backups",'
   sed -i "s/\(userRoamingDataHome\),\"Backups\",/\1$in_browser/" $workbench
   grep -qF "$in_browser" $workbench || fail "cannot move the backups of this version of code-server to the browser"
+  extension=/opt/code-server/share/code-server/lib/vscode/extensions/regent-recovery
+  install -D -m 0644 "$here/editor-recovery.js" $extension/extension.js
+  cat > $extension/package.json << 'END'
+{
+  "name": "recovery", "publisher": "regent", "version": "1.0.0", "engines": {"vscode": "*"},
+  "browser": "extension.js", "activationEvents": ["*"],
+  "capabilities": {"untrustedWorkspaces": {"supported": true}}
+}
+END
   # The package's own script needs its Node.js in PATH, and does not pass signals on.
   printf '%s\n' '#!/bin/sh' 'exec /opt/code-server/bin/node /opt/code-server/share/code-server/out/node/entry.js "$@"' > code-server
   install code-server /usr/local/bin/

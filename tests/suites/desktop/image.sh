@@ -8,7 +8,7 @@ dir=$(realpath "$1")
 cd "$(dirname "$0")/../../../deploy/templates"
 PATH=/usr/sbin:/usr/bin
 names=(browser workspace)
-sources=$(sha256sum Containerfile ./*.sh locks/*.txt)
+sources=$(sha256sum Containerfile ./*.js ./*.sh locks/*.txt)
 [ "$sources" != "$(cat "$dir/images.sources" 2> /dev/null)" ] || exit 0
 
 work=$(mktemp -d -t regent-image.XXXXXX)

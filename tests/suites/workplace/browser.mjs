@@ -150,13 +150,29 @@ const steps = {
     const isSave = (response) =>
       response.ok() && response.request().method() === 'PUT' && response.url().includes('Untitled.ipynb');
     const saved = tabs.notebook.waitForResponse(isSave);
-    await notebook().locator('.jp-Notebook .cm-content').last().click();
-    await tabs.notebook.keyboard.press('Control+s');
-    await answerUntil(button(notebook(), 'Overwrite'), saved);
+    const pressSave = async () => {
+      await notebook().locator('.jp-Notebook .cm-content').last().click();
+      await tabs.notebook.keyboard.press('Control+s');
+      await saved;
+    };
+    // JupyterLab may already be asking, after an automatic save.
+    await answerUntil(button(notebook(), 'Overwrite'), pressSave());
 
     await editor().locator('.view-line').first().click();
     await tabs.editor.keyboard.press('Control+s');
     await answerUntil(button(editor(), 'Overwrite'), editor().locator('.tab.dirty').waitFor({ state: 'detached' }));
+  },
+
+  async saveAndClose(file, word) {
+    const tab = editor().locator('.tab.active', { hasText: file });
+    await editor().getByRole('treeitem', { name: file }).dblclick();
+    await editor().locator(`.monaco-editor[data-uri$="${file}"] .view-line`).first().click();
+    await tabs.editor.keyboard.insertText(word);
+    await tab.and(editor().locator('.dirty')).waitFor();
+    await tabs.editor.keyboard.press('Control+s');
+    await editor().locator('.tab.dirty').waitFor({ state: 'detached' });
+    await tab.click({ button: 'middle' });
+    await tab.waitFor({ state: 'detached' });
   },
 
   async putBack(save) {
@@ -221,7 +237,7 @@ const steps = {
   },
 
   /** Both tabs name the cause, and keep her text. The editor needs a reload, after which it restores that. */
-  async isTold(word, cause) {
+  async isTold(word, cause, lostFile) {
     for (const tab of tools()) {
       await notice(tab, 'The programs of this session have ended');
       await notice(tab, cause);
@@ -232,6 +248,13 @@ const steps = {
     await photograph(word);
     if (await accept.isVisible()) await accept.click();
     await button(editor(), 'Reload Window').click();
+    if (lostFile) {
+      await editor().locator('.monaco-dialog-box', { hasText: lostFile }).waitFor();
+      await photograph('lost-text', ['editor']);
+      await button(editor(), 'Restore my text').click();
+      await editor().locator('.tab.active', { hasText: lostFile }).waitFor();
+      await editor().locator('.tab', { hasText: 'notes.txt' }).click();
+    }
     await editor().locator('.monaco-dialog-box').waitFor({ state: 'hidden' });
     await steps.editorShows(word);
     for (const tab of tools()) await button(tab, 'Dismiss').click();

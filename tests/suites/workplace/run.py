@@ -67,9 +67,9 @@ def set_up(nodes, laptop):
     )
     # The night is short.
     template = (PROJECT / "deploy/templates/workspace.yaml").read_text()
-    first.run(
-        "regent template apply -f -", re.sub(r"  icon: .*\n", "", template).replace("stopAfter: 12h", "stopAfter: 1m")
-    )
+    template = re.sub(r"  icon: .*\n", "", template).replace("stopAfter: 12h", "stopAfter: 1m")
+    # No scheduled save may rescue the text that the destroyed machine takes along.
+    first.run("regent template apply -f -", f"{template}  saveInterval: 1h\n")
     first.run("regent user create anna --password-file -", PASSWORD)
     laptop.write("ca.pem", first.run("regent cluster ca"))
     laptop.run(
@@ -204,10 +204,10 @@ class Day:
         self.browser("continues", word)
         self.save(word)
 
-    def ends(self, word, event, cause):
+    def ends(self, word, event, cause, lost_file=None):
         self.browser("write", word)
         event()
-        self.browser("isTold", word, cause)
+        self.browser("isTold", word, cause, lost_file)
         self.save(word)
         self.browser("newKernel")
 
@@ -263,6 +263,9 @@ class Day:
         self.laptop.run("regent home snapshot workspace evening")
         eventually(assert_healthy, *self.nodes)
         self.write_and_save("unlucky")
+        # Regression: the reload of the editor replaced text that it had saved.
+        self.browser("saveAndClose", "README.md", "precious")
+        self.ssh("grep -q precious project/README.md")
 
         def event():
             host.power_off()
@@ -270,7 +273,8 @@ class Day:
             self.laptop.fails(f"regent ssh {SESSION} true", f"regent session restart {SESSION} --from-save")
             other.run(f"regent agent lost {host.name}")
 
-        self.ends("outage", event, "save")
+        self.ends("outage", event, "save", lost_file="README.md")
+        eventually(self.ssh, "grep -q precious project/README.md")
         self.ssh("grep -q unlucky project/notes.txt; grep -q unlucky Untitled.ipynb")
         self.assert_packages()
 
