@@ -14,6 +14,7 @@ macro_rules! embed {
 
 /// Paths and contents of the script and the files that it needs.
 const FILES: &[(&str, &str)] = embed!(
+    "editor-recovery.js",
     "guard-port.sh",
     "install.sh",
     "locks/code-server.txt",

@@ -19,8 +19,8 @@ use crate::forward::PortForwarder;
 use crate::names::Scope;
 use crate::options::KubernetesOptions;
 use crate::pods::PodStatus;
-use crate::record::{ExitRecord, SessionPhase, SessionRecord};
-use crate::workload::{self, Workload};
+use crate::record::{SessionPhase, SessionRecord};
+use crate::workload::{self, SeenEviction, Workload};
 
 /// Events buffered for a slow subscriber. A subscriber that falls further behind receives `Lagged`.
 const EVENT_BUFFER: usize = 1024;
@@ -48,15 +48,6 @@ pub(crate) struct Backend {
     pub(crate) evictions: Mutex<BTreeMap<SessionName, SeenEviction>>,
     pub(crate) events: broadcast::Sender<RuntimeEvent>,
     changes: broadcast::Sender<SessionName>,
-}
-
-/// Eviction of a pod.
-#[derive(Debug, Clone)]
-pub(crate) struct SeenEviction {
-    pub(crate) pod_uid: String,
-    pub(crate) reason: String,
-    /// End of its program, if the watch has seen that before the pod was gone.
-    pub(crate) exit: Option<ExitRecord>,
 }
 
 impl Backend {

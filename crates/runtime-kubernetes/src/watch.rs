@@ -20,12 +20,12 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
 use crate::api::{PAGE_SIZE, WATCH_SECONDS, drop_managed_fields};
-use crate::backend::{Backend, SeenEviction};
+use crate::backend::Backend;
 use crate::monitor::{Finding, SessionMonitor};
 use crate::names::{key, label};
 use crate::pods::{ContainerStatus, PodStatus};
 use crate::record::{ExitRecord, SessionPhase};
-use crate::workload::{Workload, session_of};
+use crate::workload::{SeenEviction, Workload, session_of};
 
 /// Interval of reviewing all sessions. Detects stuck pods, and retries failed writes.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);

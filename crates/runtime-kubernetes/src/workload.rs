@@ -7,7 +7,6 @@ use kube::api::DynamicObject;
 use regent_runtime::{Exit, Observed, ObservedState, Scheduling};
 use regent_types::SessionName;
 
-use crate::backend::SeenEviction;
 use crate::names::label;
 use crate::pods::{ContainerStatus, PodStatus};
 use crate::record::{ExitRecord, SessionPhase, SessionRecord};
@@ -19,6 +18,15 @@ pub(crate) struct Workload {
     pub(crate) pods: Vec<PodStatus>,
     /// Reason for the eviction of the recorded pod, if this process has seen it. Kubernetes deletes it with the pod.
     pub(crate) seen_eviction: Option<SeenEviction>,
+}
+
+/// Eviction of a pod.
+#[derive(Debug, Clone)]
+pub(crate) struct SeenEviction {
+    pub(crate) pod_uid: String,
+    pub(crate) reason: String,
+    /// End of its program, if the watch has seen that before the pod was gone.
+    pub(crate) exit: Option<ExitRecord>,
 }
 
 /// Groups ConfigMaps and pods by session. Skips ConfigMaps that cannot be parsed.

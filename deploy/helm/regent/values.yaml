@@ -147,7 +147,7 @@ networkPolicy:
   enabled: true
   # Peers of a NetworkPolicy that can connect to the API, besides the pods of this release. Clients that are not pods need
   # an ipBlock here [default: all pods except sessions]
-  apiFrom: []
+  apiFrom:
 
 # Lets the Prometheus Operator scrape the nodes.
 serviceMonitor:

@@ -75,6 +75,7 @@ kill $! && wait $!
 node 1 data --members "1=$host:7001" --cluster-secret-file secret --home-store store
 first=$!
 await users .total
+write POST cluster/confirm-accounts
 "$regent" cluster add 2>/dev/null >./join
 node 2 second --join "$REGENT_URL" --join-token-file join --session-domain localhost
 second=$!
@@ -85,6 +86,7 @@ write POST users '{"username": "alice", "password": "frozen-password", "role": "
     "quota": {"sessions": 20, "cpu": "16", "memory": "16Gi"}}'
 write POST users '{"username": "carol", "password": "frozen-password", "quota": {"disk": "10Gi"}}'
 write POST users '{"username": "gone", "password": "frozen-password"}'
+write PATCH users/carol/quota '{"sessions": 5}'
 write PUT users/alice/groups '{"groups": ["staff"]}'
 write POST auth/login '{"username": "alice", "password": "frozen-password"}'
 write POST tokens '{"user": "alice", "description": "expires", "expiresIn": "1h"}'
@@ -117,6 +119,7 @@ write POST templates '{"metadata": {"name": "full", "labels": {"a": "b"}}, "spec
     "allowArgs": true, "allowEnv": true,
     "allowedUsers": ["alice"], "allowedGroups": ["staff"], "persistentHome": true, "idleTimeout": "2h",
     "restart": "on-failure", "maxRestarts": 3, "onHostLost": "replace", "exclusive": true, "hibernate": "restart"}}'
+write POST templates '{"metadata": {"name": "closed"}, "spec": {"command": ["true"], "allowedUsers": []}}'
 write POST templates '{"metadata": {"name": "image"}, "spec": {"baseImage": "example.org/image:1", "network": "none",
     "ports": [{"name": "web", "containerPort": 8443, "appProtocol": "https"}], "security": {"runtime": "runsc"}}}'
 write POST templates '{"metadata": {"name": "sized"}, "spec": {"baseImage": "example.org/image:1", "allowImage": true,
@@ -131,14 +134,16 @@ write POST templates '{"metadata": {"name": "sized"}, "spec": {"baseImage": "exa
 write POST agents/register '{"agentId": "away", "platform": "docker", "region": "eu", "labels": {"gpu": "yes"},
     "capacity": {"maxSessions": 5, "cpu": "4", "memory": "8Gi"}, "allowedUsers": ["alice"], "allowedGroups": ["staff"],
     "senders": {"users": ["alice"], "groups": ["staff"]}}'
+write POST agents/register '{"agentId": "reserved", "platform": "docker", "allowedUsers": []}'
 write POST agents/away/commands '{"action": "waits", "payload": {"a": 1}, "expiresIn": "1h"}'
 write POST agents/away/commands '{"action": "cancelled"}'
 write POST "commands/$(jq -r .commandId response)/cancel"
 write POST agents/away/cordon
 write POST agents/register '{"agentId": "worker", "platform": "process", "region": "eu", "labels": {"disk": "fast"}}'
 api POST agents/worker/token | jq -r .token >agent.token
+mkdir -m 777 team
 "$regent" agent run --agent-id worker --servers "$REGENT_URL" --token-file agent.token --data agent --isolation sandbox \
-    --shared-storage shared --lifeline "$$:$(cut -d' ' -f22 /proc/$$/stat)" >agent.log 2>&1 &
+    --shared-storage shared --folder team=team --lifeline "$$:$(cut -d' ' -f22 /proc/$$/stat)" >agent.log 2>&1 &
 agent=$!
 await agents/worker '.status == "online"'
 
@@ -178,6 +183,10 @@ write POST 'homes/work/clone?user=alice' '{"name": "copy", "snapshot": "first"}'
 session emptied 'template: "saved", user: "carol", placement: {labels: {disk: "own"}}' '.state == "running"'
 write POST sessions/emptied/restart '{"emptyHome": true}'
 await sessions/emptied '.state == "running" and .generation == 2'
+session discarded 'restart: "never", placement: {labels: {disk: "own"}}' '.state == "running"'
+"$regent" session exec discarded -- touch file
+write DELETE sessions/discarded
+await sessions/discarded '.state == "terminated"'
 session orphan 'user: "gone", home: "kept", placement: {labels: {disk: "own"}}' '.state == "running"'
 write DELETE users/gone
 await sessions/orphan '.state == "terminated"'

@@ -52,6 +52,7 @@ pub(crate) async fn last_saves_return(dev: &mut Dev) {
     run(dev, "session create idle --name new --home new --wait");
     assert_eq!(shell(dev, "new", "cat file"), "wednesday\n");
     dev.api(0).get("homes/gone").await.is(404);
+    run(dev, "cluster confirm-accounts");
     regent_harness::eventually_matches(
         "a status without problems",
         async || dev.client().cluster().await.ok(),

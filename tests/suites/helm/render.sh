@@ -123,6 +123,8 @@ render | holds "$api"' | .from == [{namespaceSelector: {},
 refuses 'set networkPolicy.apiFrom' render --set service.type=LoadBalancer
 render --set 'service.type=LoadBalancer,networkPolicy.apiFrom[0].ipBlock.cidr=192.0.2.0/24' |
   holds "$api"' | .from[1:] == [{ipBlock: {cidr: "192.0.2.0/24"}}]'
+# Regression: removing the last peer opened the port to all pods.
+render --set-json 'networkPolicy.apiFrom=[]' | holds "$api"' | .from | length == 1 and (.[0] | keys) == ["podSelector"]'
 
 # Prometheus must scrape each node once, also if it is not ready.
 # shellcheck disable=SC2016 # A variable of jq.

@@ -210,6 +210,11 @@ async fn restore_without_its_store() {
         &named(&dev.client(), "store_awaited", "").await,
         "cluster give-up-store",
     );
+    follow(
+        &dev,
+        &named(&dev.client(), "accounts_unconfirmed", "").await,
+        "cluster confirm-accounts",
+    );
     healthy(&dev.client()).await;
 }
 

@@ -5,6 +5,7 @@ import re
 from machines import PROJECT, eventually
 from machines.cluster import (
     RESTORE,
+    RESTORE_WITH_TOKENS,
     assert_healthy,
     assert_note,
     assert_snapshots,
@@ -200,7 +201,7 @@ def restore(network):
             node.run("regent leave --force")
         eventually(m3.fails, "pgrep --full 'http[.]server'")
         m2.fails("regent init", "Nothing was changed", "--restore")
-        m2.run(RESTORE)
+        m2.run(RESTORE_WITH_TOKENS)
         for node in m1, m3:
             node.run(join_command(m2))
         eventually(assert_healthy, m1, m2, m3)

@@ -80,6 +80,7 @@ def restore(network, nodes, unpack, key):
     joins = join_commands(first.run(f"umask 077; cat > recovery.key; {init}", key))
     for node, join in zip(others, joins, strict=True):
         node.run(join)
+    first.run("regent cluster confirm-accounts")
     for dead in old:
         first.run(f"regent agent lost {dead.name}")
     for dead in old:

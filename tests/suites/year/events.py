@@ -4,7 +4,7 @@ import random
 import time
 from contextlib import contextmanager
 
-from machines.cluster import RESTORE, join_commands
+from machines.cluster import RESTORE_WITH_TOKENS, join_commands
 from machines.machine import STORE
 from off_site import OffSiteCopy
 from on_call import FILLER, FULL_DISK
@@ -211,7 +211,7 @@ class Events:
             machine.run("systemctl stop job")
             self.operator.repair("restore", machine, "regent leave --force")
         self.services.writer.count = count
-        joins = join_commands(self.operator.repair("restore", first, RESTORE))
+        joins = join_commands(self.operator.repair("restore", first, RESTORE_WITH_TOKENS))
         for machine, join in zip(others, joins, strict=True):
             self.operator.repair("restore", machine, join)
         for machine in self.rack.machines:

@@ -5,7 +5,7 @@ import json
 import re
 
 from machines import PROJECT
-from machines.cluster import RESTORE, join_commands
+from machines.cluster import RESTORE_WITH_TOKENS, join_commands
 from machines.machine import STORE
 from rack import require
 
@@ -73,7 +73,7 @@ class OffSiteCopy:
 
         first, *others = self.rack.machines
         first.run(f"umask 077; cat > recovery.key; mv {BACKUP} backup", self.key)
-        for machine, join in zip(others, join_commands(self.repair(first, RESTORE)), strict=True):
+        for machine, join in zip(others, join_commands(self.repair(first, RESTORE_WITH_TOKENS)), strict=True):
             self.repair(machine, join)
         first.run("rm backup recovery.key")
         for machine in self.rack.machines:

@@ -6,7 +6,11 @@ import shlex
 
 from machines import eventually
 
-RESTORE = "regent init --restore backup --recovery-key-file recovery.key --old-cluster-is-dead"
+RESTORE = (
+    "regent init --restore backup --recovery-key-file recovery.key --old-cluster-is-dead"
+    " && regent cluster confirm-accounts"
+)
+RESTORE_WITH_TOKENS = RESTORE.replace(" && ", " --keep-tokens && ")
 # Serves the files of its home.
 TEMPLATE = {
     "metadata": {"name": "web"},

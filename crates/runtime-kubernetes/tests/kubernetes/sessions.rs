@@ -162,6 +162,20 @@ async fn only_a_deletion_that_an_agent_has_seen_is_an_eviction() {
     assert_eq!(namespace.leftovers(&again.session).await, Vec::<String>::new());
 }
 
+/// Regression: a job that finished in its grace period was reported as evicted, and ran again.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn evicted_job_keeps_its_exit_code() {
+    let namespace = TestNamespace::new("once").await;
+    let runtime = namespace.open().await;
+    let mut events = runtime.watch();
+    let mut spec = shell(session("job"), SLEEP);
+    spec.runs_once = true;
+    runtime.start(&spec).await.unwrap();
+    namespace.administer("kubectl delete pods --all");
+    assert_eq!(exit_of(&mut events, &spec).await, Exit::Code(0));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
 async fn hibernated_session_keeps_its_home() {

@@ -173,7 +173,14 @@ pub(crate) fn completed(
         ..(*command).clone()
     };
     let command = txn.put(EventKind::CommandStatus, next);
-    effects::completed(txn, &command, url, metadata, details);
+    effects::completed(
+        txn,
+        &command,
+        url,
+        metadata,
+        details.waits_for.as_deref(),
+        details.home_bytes,
+    );
     delete_if_stray(txn, &command);
     Ok(command.into())
 }

@@ -19,7 +19,7 @@ use crate::record::{
 };
 use crate::sessions::commands as effects;
 use crate::sessions::requests::{self, SessionOperation};
-use crate::sessions::sleep;
+use crate::sessions::sleep::requests as sleep;
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;

@@ -13,7 +13,6 @@ use regent_types::session::SessionState as StateKind;
 use super::lifecycle::{self, EndCause, update};
 use super::requests::wrong_state;
 use super::{exclusive, sleep};
-use crate::commands::delivery::OutcomeDetails;
 use crate::commands::{self, NewCommand, derived_id, was_sent};
 use crate::homes::{self, claim};
 use crate::limits::{SEND_TIMEOUT_MS, SESSION_MARGIN_MS, cut};
@@ -99,21 +98,22 @@ pub(crate) fn completed(
     command: &Command,
     url: Option<&str>,
     metadata: Option<&str>,
-    details: &OutcomeDetails,
+    waits_for: Option<&str>,
+    home_bytes: Option<u64>,
 ) {
     // The stop has deleted an empty home, as if it had been told to.
     let mut command = Cow::Borrowed(command);
-    if let (&Payload::MeasureHome(id), Some(0)) = (&command.payload, details.home_bytes) {
+    if let (&Payload::MeasureHome(id), Some(0)) = (&command.payload, home_bytes) {
         command.to_mut().payload = Payload::RemoveHome(id);
     }
     let command = &*command;
 
     let has_ended_copy = command.action == Action::StopSession && confirm_stop(txn, command);
-    advance(txn, command, url, metadata, details.waits_for.as_deref());
+    advance(txn, command, url, metadata, waits_for);
     if let Payload::RemoveHome(id) = command.payload {
         homes::removed_by(txn, id, &command.agent);
     }
-    if let (&Payload::MeasureHome(id), Some(bytes)) = (&command.payload, details.home_bytes) {
+    if let (&Payload::MeasureHome(id), Some(bytes)) = (&command.payload, home_bytes) {
         homes::discarded::measured(txn, id, bytes);
     }
     if has_ended_copy {

@@ -18,13 +18,15 @@ spec:
               app.kubernetes.io/name: {{ $name }}
     - ports: [{port: 8000}]
       from:
-        {{- with .Values.networkPolicy.apiFrom }}
+        {{- if kindIs "slice" .Values.networkPolicy.apiFrom }}
         - podSelector:
             matchExpressions:
               - key: app.kubernetes.io/name
                 operator: In
                 values: [{{ $name }}, {{ $name }}-agent, {{ $name }}-agent-token]
+        {{- with .Values.networkPolicy.apiFrom }}
         {{- toYaml . | nindent 8 }}
+        {{- end }}
         {{- else }}
         {{- if ne .Values.service.type "ClusterIP" }}
           {{- fail "the network policy would block clients outside of Kubernetes: set networkPolicy.apiFrom to their networks" }}
