@@ -6,10 +6,12 @@
 //! | [`disk`], [`usage`] | measure disk space, and the CPU and memory of a control group |
 //! | [`firewall`] | filters the packets of a session |
 //! | [`lifeline`] | identifies and watches a process, although its pid can be reused |
+//! | [`family`] | finds and signals the descendants of a process |
 //! | [`deadlines`], [`permits`], [`watchdog`] | end an exclusive session before its lease does, also if the agent hangs |
 
 pub mod deadlines;
 pub mod disk;
+pub mod family;
 pub mod files;
 pub mod firewall;
 pub mod lifeline;

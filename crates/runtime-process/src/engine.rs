@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use regent_linux::family::Family;
 use regent_linux::files;
 use regent_linux::lifeline::ProcessId;
 use regent_runtime::exec::{ASSIGNED_PORT, LogStream};
@@ -32,7 +33,6 @@ use tokio_util::task::TaskTracker;
 
 use self::inspect::Inspection;
 use self::launch::LAUNCH_TIMEOUT;
-use crate::family::Family;
 use crate::layout::{ExitRecord, FOLDERS, LaunchRecord, Layout, SessionFolder, SessionLock, boot_id};
 use crate::options::ProcessOptions;
 use crate::sandbox::factory::Sandboxes;

@@ -21,6 +21,7 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::{Pid, getppid};
 use regent_linux::deadlines::{Deadlines, now};
+use regent_linux::family::{Family, send_term};
 use regent_linux::lifeline::ProcessId;
 use regent_linux::permits::HeldPermit;
 use regent_linux::watchdog::{
@@ -30,9 +31,6 @@ use regent_linux::watchdog::{
 use regent_runtime::exec::{CANNOT_EXECUTE, NOT_FOUND};
 use regent_types::FencingToken;
 use rustix::process::{DumpableBehavior, set_dumpable_behavior, set_parent_process_death_signal};
-
-use crate::family::Family;
-use crate::signals::send_term;
 
 /// Minimum interval between two reads of the deadline.
 const MIN_READ_INTERVAL: Duration = Duration::from_millis(20);

@@ -51,7 +51,6 @@ mod demo;
 mod engine;
 mod enter;
 mod exec;
-mod family;
 mod guard;
 mod internal;
 mod layout;

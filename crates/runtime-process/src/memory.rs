@@ -13,8 +13,8 @@ use procfs::ProcResult;
 use procfs::process::Process;
 
 use crate::cgroup::Cgroup;
-use crate::family::Member;
 use crate::layout::SessionFolder;
+use regent_linux::family::Member;
 
 /// Interval between memory checks. Shorter peaks are not noticed.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -41,6 +41,7 @@ use std::process::{Child, Command, ExitStatus};
 use std::time::Duration;
 
 use self::plan::{Plan, User};
+use regent_linux::family::Family;
 use regent_linux::files::folder_name;
 use regent_linux::lifeline::ProcessId;
 use regent_linux::permits::Permits;
@@ -49,7 +50,6 @@ use regent_types::template::Network;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use crate::channel::{self, Failure, Message, Reply, failed};
-use crate::family::Family;
 use crate::layout::{LaunchRecord, SessionFolder};
 
 /// Network of every sandbox. It hides servers with these addresses, so it is a range that RFC 6890 reserves for protocols.

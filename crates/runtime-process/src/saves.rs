@@ -16,6 +16,7 @@ use std::time::Instant;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use regent_linux::family::Family;
 use regent_linux::lifeline::stat;
 use regent_runtime::saves::{Access, FREEZE_TIMEOUT, HELPER_MEMORY_BYTES, HelperSpec, HomeAccess, Thaw};
 use regent_runtime::{RuntimeError, StartId};
@@ -27,7 +28,6 @@ use tokio::io::AsyncReadExt as _;
 use tokio::process::ChildStderr;
 
 use crate::engine::{Engine, io_error};
-use crate::family::Family;
 use crate::layout::{Layout, ProcessRecord, SessionLock};
 use crate::sandbox::plan::User;
 use crate::sandbox::{filter, init, view};

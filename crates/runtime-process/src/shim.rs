@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::SigSet;
+use regent_linux::family::{Family, send_term};
 use regent_linux::files;
 use regent_linux::lifeline::{Lifeline, ProcessHandle, ProcessId, stat};
 use regent_linux::watchdog::FENCED;
@@ -26,7 +27,6 @@ use rustix::process::{Resource, Rlimit, Signal};
 
 use crate::cgroup::{self, Cgroup};
 use crate::channel::{self, Failure, Reply, failed};
-use crate::family::Family;
 use crate::layout::{ExitRecord, LaunchRecord, ProcessRecord, SessionFolder};
 use crate::log::BoundedLog;
 use crate::memory;
@@ -253,7 +253,7 @@ impl<'a> Supervisor<'a> {
                     ended_at = Some(now);
                     next_check = Some(now);
                     if self.parent.has_children && !self.is_stopping.load(Ordering::SeqCst) {
-                        signals::send_term(&family.members()?);
+                        send_term(&family.members()?);
                     }
                 }
             }

@@ -10,12 +10,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use regent_linux::family::{Family, Member, send_kill, send_term};
 use regent_linux::lifeline::ProcessId;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::cgroup::Cgroup;
 use crate::cgroup::FREEZE_INTERVAL;
-use crate::family::{Family, Member};
 use crate::layout::ProcessRecord;
 
 /// Timeout for processes to end after SIGKILL. Only a process blocked in the kernel takes long.
@@ -67,9 +67,7 @@ pub(crate) fn terminate(
     while Instant::now() < deadline {
         kill_session(running, &mut family)?;
         // The shim also waits for the tools around a sandbox.
-        for member in Family::of(shim.process()).members()? {
-            member.signal(Signal::KILL);
-        }
+        send_kill(&Family::of(shim.process()).members()?);
         if shim.wait(Some(RESCAN_INTERVAL))? {
             return kill_without_shim(running);
         }
@@ -83,28 +81,6 @@ fn ended(has_ended: bool) -> io::Result<()> {
         .ok_or_else(|| io::Error::other("processes are still running after SIGKILL"))
 }
 
-/// Sends one SIGTERM to each member. Call it only once, because later members may be the work of a handler.
-pub(crate) fn send_term(members: &[Member]) {
-    let mut groups = BTreeSet::new();
-    for member in members {
-        // A signal to the group also reaches a child that is newer than the list.
-        if member.group == member.process.pid
-            && member.process.is_alive()
-            && Pid::from_raw(member.group.cast_signed())
-                .is_some_and(|group| kill_process_group(group, Signal::TERM).is_ok())
-        {
-            groups.insert(member.group);
-        }
-    }
-    for member in members {
-        if !groups.contains(&member.group) {
-            member.signal(Signal::TERM);
-        }
-        // A stopped process handles SIGTERM only after it continues.
-        member.signal(Signal::CONT);
-    }
-}
-
 /// Sends SIGKILL to all processes of a session except its shim.
 pub(crate) fn kill_session(running: &ProcessRecord, family: &mut Family) -> io::Result<()> {
     if running.launch.sandbox.is_some() {
@@ -114,9 +90,7 @@ pub(crate) fn kill_session(running: &ProcessRecord, family: &mut Family) -> io::
             .open()?
             .map_or(Ok(()), |init| init.signal(Signal::KILL));
     }
-    for member in family.members()? {
-        member.signal(Signal::KILL);
-    }
+    send_kill(&family.members()?);
     Ok(())
 }
 
@@ -148,9 +122,7 @@ pub(crate) fn kill_family(root: ProcessId) -> io::Result<()> {
         if members.is_empty() || Instant::now() >= deadline {
             return ended(members.is_empty());
         }
-        for member in &members {
-            member.signal(Signal::KILL);
-        }
+        send_kill(&members);
         std::thread::sleep(FREEZE_INTERVAL);
     }
 }

@@ -4,6 +4,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use regent_linux::family::{Family, Member};
 use regent_linux::lifeline::stat;
 use regent_linux::usage;
 use regent_runtime::{RuntimeError, StartId};
@@ -11,7 +12,6 @@ use regent_types::SessionName;
 use regent_types::observe::SessionUsage;
 
 use crate::engine::{Engine, io_error};
-use crate::family::{Family, Member};
 use crate::{ProcessRuntimeState, memory};
 
 /// Concurrent readings. Each blocks a thread, and the actions on sessions need threads, too.

@@ -14,7 +14,7 @@ const MAX_KILL_LEAD_MS: u64 = 2_000;
 /// If the lease is lost or no longer renewed, SIGKILL follows SIGTERM after 1/2 of [`KillSchedule::term_ms`]: another
 /// holder may already be active.
 const LOST_FRACTION: u64 = 2;
-/// Time for remaining processes of the group to stop after the program has ended.
+/// Time for remaining descendants to stop after the program has ended.
 pub const LEFTOVER_GRACE_MS: u64 = 500;
 
 /// Times of the signals, in milliseconds before the end of the validity.
@@ -45,7 +45,7 @@ pub enum Event {
     LeaseLost,
     /// The `hold` process that renews the lease has ended.
     HoldEnded,
-    /// The program has ended, but other processes of its group still run.
+    /// The program has ended, but descendants of it still run.
     ProgramEnded,
 }
 

@@ -1,4 +1,4 @@
-//! Finds the processes of a session: the descendants of one process.
+//! Finds and signals the descendants of one process, such as the processes of a session or of `lease hold`.
 //!
 //! That process is a subreaper or the first process of a PID namespace, so orphans and daemons stay its descendants.
 //! Invariant: membership follows only from parents, which a process cannot choose.
@@ -9,42 +9,81 @@ use std::io;
 use std::os::unix::fs::DirEntryExt as _;
 use std::path::Path;
 
-use regent_linux::lifeline::{ProcessId, is_dead, stat};
 use rustix::io::Errno;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process_group};
 
-/// Running process of a session.
+use crate::lifeline::{ProcessId, is_dead, stat};
+
+/// Running descendant.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Member {
-    pub(crate) process: ProcessId,
-    pub(crate) parent: u32,
+pub struct Member {
+    /// Pid and start time.
+    pub process: ProcessId,
+    /// Pid of its parent.
+    pub parent: u32,
     /// Id of its process group.
-    pub(crate) group: u32,
+    pub group: u32,
     /// Id of its session in the sense of `setsid`.
-    pub(crate) session: u32,
+    pub session: u32,
     /// State as in `ps`.
-    pub(crate) state: char,
+    pub state: char,
 }
 
 impl Member {
     /// Sends a signal. Ignores a process that has ended or has become another user, because callers list the members again.
-    pub(crate) fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         if let Ok(Some(handle)) = self.process.open() {
             let _ = handle.signal(signal);
         }
+    }
+
+    /// Signals the process group that this member leads, which also reaches a child that is newer than the list of members.
+    /// Returns false if it leads none.
+    fn signal_own_group(&self, signal: Signal) -> bool {
+        // The id of a process group cannot be reused while its leader exists.
+        self.group == self.process.pid
+            && self.process.is_alive()
+            && Pid::from_raw(self.group.cast_signed())
+                .is_some_and(|group| kill_process_group(group, signal).is_ok())
+    }
+}
+
+/// Sends one SIGTERM to each member. Call it only once, because later members may be the work of a handler.
+pub fn send_term(members: &[Member]) {
+    let mut groups = BTreeSet::new();
+    for member in members {
+        if member.signal_own_group(Signal::TERM) {
+            groups.insert(member.group);
+        }
+    }
+    for member in members {
+        if !groups.contains(&member.group) {
+            member.signal(Signal::TERM);
+        }
+        // A stopped process handles SIGTERM only after it continues.
+        member.signal(Signal::CONT);
+    }
+}
+
+/// Sends SIGKILL to each member. Repeat it with a new list until none is left, because members may have started others.
+pub fn send_kill(members: &[Member]) {
+    for member in members {
+        member.signal_own_group(Signal::KILL);
+        member.signal(Signal::KILL);
     }
 }
 
 /// Descendants of a process.
 #[derive(Debug)]
-pub(crate) struct Family {
+pub struct Family {
     root: ProcessId,
     /// Inode in `/proc` of each process that is no member. Such a process never becomes one, so it is read only once.
     strangers: BTreeMap<u32, u64>,
 }
 
 impl Family {
-    pub(crate) fn of(root: ProcessId) -> Self {
+    /// Returns the family of `root`, which is no member itself.
+    pub fn of(root: ProcessId) -> Self {
         Self {
             root,
             strangers: BTreeMap::new(),
@@ -53,9 +92,8 @@ impl Family {
 
     /// Returns the running descendants, parents before their children. May miss a process that starts or loses its parent
     /// during the call.
-    pub(crate) fn members(&mut self) -> io::Result<Vec<Member>> {
-        // Only kernels with `CONFIG_PROC_CHILDREN` list the children of a process.
-        let scanned = if Path::new("/proc/thread-self/children").exists() {
+    pub fn members(&mut self) -> io::Result<Vec<Member>> {
+        let scanned = if kernel_lists_children() {
             None
         } else {
             Some(self.scan()?)
@@ -82,6 +120,15 @@ impl Family {
         Ok(members)
     }
 
+    /// Returns the pids of the root's children, including zombies. Unlike [`Self::members`], this proves that no descendant is
+    /// left, if the root reaps no child during the call.
+    pub fn children(&mut self) -> io::Result<Vec<u32>> {
+        if kernel_lists_children() {
+            return listed_children(self.root.pid);
+        }
+        Ok(self.scan()?.remove(&self.root.pid).unwrap_or_default())
+    }
+
     /// Reads all processes except known strangers, and returns the children of each pid.
     fn scan(&mut self) -> io::Result<BTreeMap<u32, Vec<u32>>> {
         let known = std::mem::take(&mut self.strangers);
@@ -105,6 +152,11 @@ impl Family {
         }
         Ok(children)
     }
+}
+
+/// Returns whether the kernel has `CONFIG_PROC_CHILDREN`.
+fn kernel_lists_children() -> bool {
+    Path::new("/proc/thread-self/children").exists()
 }
 
 fn listed_children(pid: u32) -> io::Result<Vec<u32>> {
