@@ -1,6 +1,8 @@
 //! Runs `regent lease hold` with programs that record when they run.
 
 use std::collections::BTreeSet;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -9,6 +11,9 @@ use regent_harness::{Dev, eventually, eventually_or, regent, send, until};
 use rustix::process::Signal;
 
 use crate::process::{Process, referring_to};
+
+/// Id of the user and group without rights.
+const NOBODY: u32 = 65_534;
 
 /// Writes the time forever in a child process that ignores SIGTERM. Only SIGKILL to the whole process group ends it.
 /// `/proc/uptime` has the same clock as leases, in hundredths of a second.
@@ -53,7 +58,49 @@ impl Hold {
     ) -> Self {
         let out = dev.path().join(format!("hold-{}.out", next_number()));
         let urls: Vec<&str> = nodes.iter().map(|n| dev.file.nodes[*n].http.as_str()).collect();
-        let process = Command::new(executable)
+        Self::spawn(Command::new(executable), out, dev, &urls, name, flags, program)
+    }
+
+    /// Starts `hold` without root, as the leader of a process group. `out` must be writable for all users.
+    pub(crate) fn start_unprivileged(
+        dev: &Dev,
+        out: PathBuf,
+        name: &str,
+        flags: &[&str],
+        program: &[&str],
+    ) -> Self {
+        // Another user may be unable to enter the folders above the executable.
+        let executable = std::fs::File::open(regent()).unwrap();
+        let mut command = Command::new(format!("/proc/self/fd/{}", executable.as_raw_fd()));
+        if rustix::process::geteuid().is_root() {
+            command.uid(NOBODY).gid(NOBODY);
+        }
+        let folder = out.parent().unwrap();
+        command
+            .process_group(0)
+            .current_dir(folder)
+            .env("XDG_CONFIG_HOME", folder);
+        Self::spawn(
+            command,
+            out,
+            dev,
+            &[&dev.file.nodes[0].http],
+            name,
+            flags,
+            program,
+        )
+    }
+
+    fn spawn(
+        mut command: Command,
+        out: PathBuf,
+        dev: &Dev,
+        urls: &[&str],
+        name: &str,
+        flags: &[&str],
+        program: &[&str],
+    ) -> Self {
+        let process = command
             .args(["lease", "hold", name])
             .args(flags)
             .arg("--")

@@ -29,7 +29,7 @@ const WRITE_TIME: &str = r#"read up rest < /proc/uptime; echo "$up" > "$OUT""#;
 const HOLDERS: usize = 12;
 
 /// Waits until a lease has this many candidates.
-async fn wait_for_candidates(dev: &Dev, name: &str, count: usize) {
+pub(crate) async fn wait_for_candidates(dev: &Dev, name: &str, count: usize) {
     let client = dev.client();
     eventually(&format!("{count} candidates for {name}"), || async {
         let held = client.lease(&lease(name)).await.ok()?;
@@ -62,7 +62,7 @@ async fn program_runs_only_while_its_lease_is_held() {
         runs_one_program_at_a_time(&dev),
         waits_for_manually_acquired_lease(&dev),
         survives_upgrade_while_waiting(&dev),
-        stops_program_if_watchdog_is_killed(&dev),
+        reaps_orphans_and_spares_earlier_children(&dev),
         keeps_lease_for_at_least_the_given_time(&dev),
         survives_logout_without_temporary_directory(&dev),
     );
@@ -76,10 +76,7 @@ async fn program_ends_before_its_lease_expires() {
     tokio::join!(
         stops_program_without_renewals(second),
         stops_program_after_losing_the_lease(&dev),
-        stops_program_if_hold_is_killed(&dev),
         stops_program_if_hold_is_frozen(&dev),
-        stops_program_without_hold_and_watchdog(&dev, "both-killed", Signal::KILL),
-        stops_program_without_hold_and_watchdog(&dev, "both-frozen", Signal::STOP),
     );
 }
 
@@ -354,22 +351,6 @@ async fn stops_program_after_losing_the_lease(dev: &Dev) {
     assert_eq!(hold.output(), "ready\nbye\n");
 }
 
-async fn stops_program_if_hold_is_killed(dev: &Dev) {
-    let mut hold = Hold::start(dev, "killed", &[], &["sh", "-c", STUBBORN]);
-    hold.wait_for_output().await;
-    let processes = hold.descendants();
-    // The last renewal was sent earlier than this.
-    let killed_at = boot_ms();
-    send(hold.pid(), Signal::KILL);
-    hold.exit_status().await;
-    wait_for_end_of_all("the program to end after hold was killed", &processes).await;
-    let last = hold.last_write();
-    assert!(last < killed_at + validity_ms(TTL), "{last} {killed_at}");
-    let mut next = Hold::start(dev, "killed", &["--wait", "60s"], &["sh", "-c", WRITE_TIME]);
-    assert_eq!(next.exit_code().await, 0, "{}", next.errors());
-    assert!(next.last_write() > last, "{} {last}", next.last_write());
-}
-
 async fn stops_program_if_hold_is_frozen(dev: &Dev) {
     let mut hold = Hold::start(dev, "frozen", &[], &["sh", "-c", STUBBORN]);
     hold.wait_for_output().await;
@@ -387,35 +368,20 @@ async fn stops_program_if_hold_is_frozen(dev: &Dev) {
     assert_eq!(hold.exit_code().await, 124, "{}", hold.errors());
 }
 
-async fn stops_program_if_watchdog_is_killed(dev: &Dev) {
-    let mut hold = Hold::start(dev, "watchdog", LONG_TTL, &["sh", "-c", STUBBORN]);
-    hold.wait_for_output().await;
-    let processes = hold.descendants();
-    send(watchdog(&processes).pid, Signal::KILL);
-    assert_eq!(hold.exit_code().await, 125);
-    let remaining: Vec<_> = processes.iter().filter(|process| process.is_alive()).collect();
-    assert!(remaining.is_empty(), "still running after hold: {remaining:?}");
-    let held = dev.client().lease(&lease("watchdog")).await;
-    assert!(held.is_err(), "the lease was not released: {held:?}");
-}
-
-/// `pkill regent` reaches both processes, and the program then ran forever. The writer is a child of the program, which a
-/// parent-death signal alone would not reach.
-async fn stops_program_without_hold_and_watchdog(dev: &Dev, name: &str, signal: Signal) {
-    let hold = Hold::start(dev, name, &[], &["sh", "-c", STUBBORN]);
-    hold.wait_for_output().await;
-    let processes = hold.descendants();
-    let both = [hold.pid(), watchdog(&processes).pid];
-    // Stopped first, so that neither reacts to the end of the other.
-    for signal in [Signal::STOP, signal] {
-        for pid in both {
-            send(pid, signal);
-        }
-    }
-    let mut next = Hold::start(dev, name, &[], &["sh", "-c", WRITE_TIME]);
-    wait_for_end_of_all("the program to end without hold and the watchdog", &processes).await;
-    assert_eq!(next.exit_code().await, 0, "{}", next.errors());
-    assert!(next.first_write() > hold.last_write(), "the programs overlapped");
+/// The watchdog inherits the orphans of the program. A script that ends with `exec` passes its own children on to `hold`.
+async fn reaps_orphans_and_spares_earlier_children(dev: &Dev) {
+    let inner = r#"(sh -c 'echo $$ > "$OUT.orphan"' &)
+        until [ -s "$OUT.orphan" ]; do sleep 0.01; done
+        while [ -e "/proc/$(cat "$OUT.orphan")" ]; do sleep 0.01; done"#;
+    let outer = r#"sleep 600 & echo $! > "$OUT"; exec "$0" lease hold inner --ttl 20s -- sh -c "$1""#;
+    let script = r#"sh -c "$1" "$0" "$2" && kill "$(cat "$OUT")""#;
+    let mut hold = Hold::start(
+        dev,
+        "outer",
+        LONG_TTL,
+        &["sh", "-c", script, regent(), outer, inner],
+    );
+    assert_eq!(hold.exit_code().await, 0, "{}", hold.errors());
 }
 
 async fn pid_namespace_ends_daemons(dev: &Dev) {
@@ -596,7 +562,7 @@ fn is_watchdog(process: &Process) -> bool {
     crate::process::command_line(process.pid).contains("internal watchdog")
 }
 
-fn watchdog(processes: &BTreeSet<Process>) -> Process {
+pub(crate) fn watchdog(processes: &BTreeSet<Process>) -> Process {
     *processes
         .iter()
         .find(|process| is_watchdog(process))

@@ -32,6 +32,7 @@ mod faults;
 mod folders;
 mod frozen;
 mod getting_started;
+mod hold_descendants;
 mod hold_process;
 mod homes;
 mod http_certificate;

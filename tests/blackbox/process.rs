@@ -21,6 +21,11 @@ impl Process {
         is_alive(pid).then_some(Self { pid, started })
     }
 
+    /// Returns the parent of this running process.
+    pub(crate) fn parent(self) -> Self {
+        Self::of(stat(self.pid).unwrap()[1].parse().unwrap()).unwrap()
+    }
+
     /// Returns whether this process still runs.
     pub(crate) fn is_alive(self) -> bool {
         Self::of(self.pid) == Some(self)

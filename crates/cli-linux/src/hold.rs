@@ -6,20 +6,27 @@
 //! - `holder` runs in the `hold` process: it acquires and renews the lease, and reports its validity to the watchdog.
 //! - `watchdog` is a separate process and the parent of the program. It stops the program in time, even if `hold` was
 //!   killed or is frozen. [`regent_linux::watchdog::Plan`] decides when, `messages` is the protocol between both processes.
-//! - `launcher` starts the program so that it dies with the watchdog, and `backstop` covers a frozen watchdog.
+//! - `backstop` is the parent of the watchdog, and covers a watchdog that is killed or frozen.
+//! - `descendants` makes all three subreapers, so each of them can kill whatever the program has started.
+//! - `launcher` starts the program so that it dies with the watchdog.
 //! - `group` signals the program's process group, `terminal` gives it access to the terminal.
 //!
-//! Invariant: the program's process group has ended before the lease is no longer valid, whatever happens to `hold`, to the
+//! ```text
+//! hold -> backstop (sh) -> watchdog -> program -> its descendants
+//! ```
+//!
+//! Invariant: all descendants of the program have ended before the lease is no longer valid, whatever happens to `hold`, to the
 //! watchdog, to both, or to any single node of the cluster. docs/reference/elections.md lists what is not covered.
 
-mod backstop;
+pub(crate) mod backstop;
+mod descendants;
 mod exit_code;
 mod group;
 mod holder;
 pub(crate) mod launcher;
 mod messages;
 mod signals;
-pub(crate) mod terminal;
+mod terminal;
 pub(crate) mod watchdog;
 
 use std::ffi::OsString;
@@ -39,11 +46,11 @@ use crate::{client_warnings, cluster_client, output, tokio_runtime};
 const WAITING_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 const HELP: &str = "\
-The program and its process group are stopped (SIGTERM, then SIGKILL) before another candidate
-can acquire the lease, even if this command is killed or frozen. The signals TERM, INT, HUP,
-QUIT, USR1 and USR2 are forwarded to the program. Its environment contains REGENT_LEASE_NAME
-and REGENT_LEASE_TOKEN, the fencing token. With a --ttl below 3s, the failure of a cluster node
-can also stop the program.
+The program and all processes that it has started, also daemons, are stopped (SIGTERM, then
+SIGKILL) before another candidate can acquire the lease, even if this command is killed or frozen.
+The signals TERM, INT, HUP, QUIT, USR1 and USR2 are forwarded to the program. Its environment
+contains REGENT_LEASE_NAME and REGENT_LEASE_TOKEN, the fencing token. With a --ttl below 3s, the
+failure of a cluster node can also stop the program.
 
 Examples:
   Run a service on one machine at a time, with others as standby:
@@ -76,9 +83,10 @@ pub(crate) struct HoldArgs {
     /// Keep the lease at least this long, even if the program ends earlier.
     #[arg(long, value_name = "DURATION")]
     at_least: Option<HumanDuration>,
-    /// Run the program in its own PID namespace, so that its daemons are stopped too.
+    /// Run the program in its own PID namespace, which the kernel ends as a whole.
     ///
-    /// The program then sees only its own processes. Needs root or unprivileged user namespaces.
+    /// Its descendants then end even if this command and both its helper processes are killed together. The program sees only
+    /// its own processes. Needs root or unprivileged user namespaces.
     #[arg(long)]
     pid_namespace: bool,
     /// Description of the holder, shown to others [default: HOSTNAME/PID].

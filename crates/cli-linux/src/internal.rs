@@ -10,7 +10,7 @@ use clap::Subcommand;
 use regent_linux::lifeline::{Lifeline, ProcessId};
 use regent_runtime_process::{ProcessOptions, ProcessRuntime, SandboxOptions};
 
-use crate::hold::{launcher, terminal, watchdog};
+use crate::hold::{backstop, launcher, watchdog};
 use crate::machine::service;
 use crate::{output, tokio_runtime};
 
@@ -40,15 +40,17 @@ pub(crate) enum Command {
         lifeline: ProcessId,
     },
     /// Run the program of `regent lease hold`, and stop it before the lease ends.
-    Watchdog(watchdog::WatchdogArgs),
+    Watchdog {
+        /// Name of the abstract socket of the backstop.
+        #[arg(long)]
+        backstop: String,
+        #[command(flatten)]
+        args: watchdog::WatchdogArgs,
+    },
+    /// Run the watchdog of `regent lease hold`, and kill all processes that it leaves behind.
+    Backstop(watchdog::WatchdogArgs),
     /// Start the program of `regent lease hold` so that it dies with the watchdog.
     Launch(launcher::LaunchArgs),
-    /// Make a process group the foreground group of the terminal.
-    Terminal {
-        /// Number of the process group.
-        #[arg(long)]
-        group: i32,
-    },
 }
 
 /// Runs the program.
@@ -76,9 +78,9 @@ pub(crate) fn run(command: Command) -> ExitCode {
                 ExitCode::FAILURE
             }
         }
-        Command::Watchdog(args) => watchdog::main(&args),
+        Command::Watchdog { backstop, args } => watchdog::main(&args, &backstop),
+        Command::Backstop(args) => backstop::main(&args),
         Command::Launch(args) => launcher::main(&args),
-        Command::Terminal { group } => terminal::restore(group),
     }
 }
 

@@ -1,50 +1,90 @@
-//! Stops the program if the watchdog cannot, because it is frozen or was killed.
+//! The backstop: parent of the watchdog. Kills all descendants of the program when the watchdog has ended.
 //!
-//! - [`KillTimer`](regent_linux::watchdog::KillTimer) makes the kernel kill a frozen watchdog before the lease is no longer valid.
-//! - The kernel then kills the program, by its parent-death signal (`launcher`).
-//! - That signal reaches only one process, so a [`GroupKiller`] kills the rest of the process group.
+//! It is a subreaper, so it inherits the orphans of a dead watchdog. After it has started the watchdog, it replaces itself with
+//! a shell, which keeps that role and which `pkill regent` spares. A frozen watchdog is killed by its
+//! [`KillTimer`](regent_linux::watchdog::KillTimer), and then counts as dead.
+//!
+//! Invariant: the watchdog starts the program only after the backstop has reported that it is ready.
 
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
+use std::os::fd::OwnedFd;
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixListener};
 use std::os::unix::process::CommandExt as _;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, ExitCode, Stdio};
+use std::time::Duration;
 
-use super::group::ProcessGroup;
+use rustix::process::Pid;
 
-/// Shell that kills a process group when this process ends. It is not a `regent` process, so `pkill regent` spares it.
-/// Dropping it cancels it.
-pub(super) struct GroupKiller(Child);
+use super::descendants::Descendants;
+use super::launcher::accept_from;
+use super::signals;
+use super::watchdog::WatchdogArgs;
+use crate::secrets;
 
-impl GroupKiller {
-    /// Ignores the signals that a service manager sends to all processes. The second `read` returns when the pipe closes.
-    const SCRIPT: &str =
-        r#"trap "" TERM INT HUP QUIT USR1 USR2; read -r group || exit; read -r _; kill -s KILL -- "-$group""#;
+/// Number of attempts to kill all descendants, as in the script. Later ones would only find processes of another user, or
+/// those that are blocked in the kernel and end by themselves.
+const KILL_ROUNDS: u32 = 500;
+/// Pause between two attempts, as in the script.
+const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
-    /// Returns `None` on a system without a shell, such as a container with only static programs.
-    pub(super) fn start() -> io::Result<Option<Self>> {
-        let started = Command::new("/bin/sh")
-            .args(["-c", Self::SCRIPT])
-            .env_clear()
-            .stdin(Stdio::piped())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .process_group(0)
-            .spawn();
-        match started {
-            Ok(shell) => Ok(Some(Self(shell))),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
+/// Ignores the signals that a service manager sends to all processes, and waits until the watchdog's socket closes. Each round
+/// then kills the tree from the top, so that no script goes on after its step was killed. The shell reaps zombies while it waits
+/// for a command. Only kernels with `CONFIG_PROC_CHILDREN` have the files `children`.
+const SCRIPT: &str = r#"trap "" TERM INT HUP QUIT USR1 USR2 PIPE
+echo; read -r _
+add_children() {
+  if [ -e /proc/$$/task/$$/children ]; then
+    for file in /proc/$1/task/*/children; do line=; read -r line < "$file"; found="$found $line"; done
+  else
+    for file in /proc/[0-9]*/stat; do
+      line=; read -r line < "$file"
+      case ${line##*) } in ?" $1 "*) found="$found ${line%% *}" ;; esac
+    done
+  fi
+}
+round=0
+while found=; add_children $$; set -- $found; [ $# -gt 0 ] && [ $((round += 1)) -le 500 ]; do
+  while [ $# -gt 0 ]; do
+    found=
+    for pid; do add_children "$pid"; kill -9 "$pid" "-$pid"; done
+    set -- $found
+  done
+  (sleep 0.01)
+done"#;
 
-    pub(super) fn arm(&mut self, group: ProcessGroup) -> io::Result<()> {
-        let input = self.0.stdin.as_mut().expect("the shell was started with a pipe");
-        input.write_all(format!("{}\n", group.pid().as_raw_nonzero()).as_bytes())
+/// Runs `regent internal backstop`.
+pub(crate) fn main(args: &WatchdogArgs) -> ExitCode {
+    match run(args) {
+        Ok(()) => ExitCode::SUCCESS,
+        // `hold` reports that the watchdog did not start.
+        Err(_) => ExitCode::FAILURE,
     }
 }
 
-impl Drop for GroupKiller {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+fn run(args: &WatchdogArgs) -> io::Result<()> {
+    signals::survive_forwarded()?;
+    let mut descendants = Descendants::adopt()?;
+    let socket = secrets::random("regent-backstop-");
+    let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&socket)?)?;
+    let watchdog = args.command(&["watchdog", "--backstop", &socket]).spawn()?;
+    let mut stream =
+        accept_from(&listener, Pid::from_child(&watchdog))?.ok_or(io::ErrorKind::UnexpectedEof)?;
+    // Returns only on a system without a shell, such as a container with only static programs.
+    let _ = Command::new("/bin/sh")
+        .args(["-c", SCRIPT])
+        .env_clear()
+        .stdin(OwnedFd::from(stream.try_clone()?))
+        .stdout(OwnedFd::from(stream.try_clone()?))
+        .stderr(Stdio::null())
+        .exec();
+    stream.write_all(b"\n")?;
+    let _ = stream.read_exact(&mut [0]);
+    for _ in 0..KILL_ROUNDS {
+        if descendants.kill(None).is_ok_and(|have_ended| have_ended) {
+            break;
+        }
+        std::thread::sleep(KILL_INTERVAL);
     }
+    Ok(())
 }

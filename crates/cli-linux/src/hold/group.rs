@@ -1,14 +1,9 @@
-//! Process groups: finds and signals all processes of a program.
+//! The process group of the program, which gets the forwarded signals and the terminal.
 //!
-//! A signal to a group reaches all its processes at the same time, including those that are just being forked. So one
-//! SIGKILL ends them all.
-//!
-//! Invariant: a group is signalled only if its number cannot have been reused. The watchdog ensures this by not reaping the
-//! group leader, `hold` by checking which process has the number.
+//! Invariant: the watchdog signals the group only until it has reaped the program, so the number cannot have been reused.
 
 use std::io;
 
-use procfs::process::{Process, all_processes};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,51 +32,20 @@ impl ProcessGroup {
         self.signal(Signal::CONT)
     }
 
-    /// Returns whether the group has a running process. Zombies do not count.
-    pub(super) fn is_alive(self) -> io::Result<bool> {
-        let number = self.0.as_raw_nonzero().get();
-        Ok(processes()?.any(|process| group_of(&process) == Some(number)))
-    }
-
     pub(super) fn pid(self) -> Pid {
         self.0
     }
 }
 
-fn processes() -> io::Result<impl Iterator<Item = Process>> {
-    let all = all_processes().map_err(io::Error::other)?;
-    Ok(all.filter_map(Result::ok))
-}
-
-/// Returns the group of a process, or `None` for a zombie.
-fn group_of(process: &Process) -> Option<i32> {
-    let stat = process.stat().ok()?;
-    (!matches!(stat.state, 'Z' | 'X')).then_some(stat.pgrp)
-}
-
 #[cfg(test)]
 mod tests {
-    use std::os::unix::process::CommandExt as _;
-    use std::process::Command;
-
     use super::*;
 
     #[test]
-    fn group_is_alive_until_its_last_process_ends() {
-        let mut leader = Command::new("sh")
-            .args(["-c", "sleep 60 & exit 0"])
-            .process_group(0)
-            .spawn()
-            .unwrap();
-        let group = ProcessGroup::new(leader.id().try_into().unwrap()).unwrap();
-        leader.wait().unwrap();
-        assert!(group.is_alive().unwrap(), "the child of the leader still runs");
-        group.signal(Signal::KILL).unwrap();
-        while group.is_alive().unwrap() {
-            std::thread::yield_now();
+    fn numbers_with_a_special_meaning_are_no_groups() {
+        for number in [-7, 0, 1] {
+            assert_eq!(ProcessGroup::new(number), None);
         }
-        group.terminate().unwrap();
-        assert_eq!(ProcessGroup::new(1), None);
-        assert_eq!(ProcessGroup::new(-7), None);
+        assert!(ProcessGroup::new(2).is_some());
     }
 }

@@ -1,16 +1,14 @@
 //! The `hold` process after it has acquired the lease: starts the watchdog, reports each renewal to it, and forwards
-//! signals. Kills the program itself if the watchdog has ended.
+//! signals. Kills the program and its descendants itself if the watchdog has ended.
 //!
 //! Invariant: a renewal is reported only after the cluster has acknowledged it, so the watchdog never overestimates the
-//! validity of the lease. When the validity ends, this process kills the program's group too, whatever the watchdog does.
+//! validity of the lease. The lease is released only after all descendants of this process have ended.
 
 use std::ffi::OsString;
 use std::future::poll_fn;
 use std::io;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener as StdListener};
-use std::os::unix::process::CommandExt as _;
-use std::process::{Child, Command};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -18,18 +16,18 @@ use anyhow::Context as _;
 use regent_client::clock::boot_ms;
 use regent_client::guard::validity_ms;
 use regent_client::{Leadership, LeadershipStatus};
-use regent_linux::lifeline::ProcessId;
 use regent_linux::watchdog::KillSchedule;
 use regent_types::duration::HumanDuration;
-use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{Signal as Stream, signal};
 
+use super::descendants::Descendants;
 use super::exit_code::{HOLD_FAILED, LEASE_LOST, NOT_EXECUTABLE, NOT_FOUND};
 use super::group::ProcessGroup;
 use super::messages::{WatchdogCommand, WatchdogEvent};
+use super::watchdog::WatchdogArgs;
 use super::{HoldArgs, signals, terminal};
 use crate::{output, secrets};
 
@@ -39,8 +37,9 @@ const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// watchdog hangs.
 const SEND_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which the end of processes is checked.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Timeout for a process to end after SIGKILL. Only a process that is blocked in the kernel needs long.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Timeout for a process to end after SIGKILL, if the lease has ended anyway. Only a process that is blocked in the kernel
+/// needs long.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Receives the signals that are forwarded to the program.
@@ -69,26 +68,25 @@ impl ForwardedSignals {
     }
 }
 
-/// The started program, as reported by the watchdog.
-#[derive(Clone, Copy)]
-struct Program {
-    group: ProcessGroup,
-    /// `None` if the program had already ended when the report arrived.
-    leader: Option<ProcessId>,
+/// The backstop, the watchdog and all processes below them.
+struct Processes {
+    descendants: Descendants,
+    /// Pid of the backstop.
+    backstop: u32,
 }
 
 struct Holder {
     leadership: Leadership,
     schedule: KillSchedule,
-    watchdog: Child,
+    processes: Processes,
     events: tokio::io::Lines<BufReader<OwnedReadHalf>>,
     commands: OwnedWriteHalf,
-    program: Option<Program>,
+    has_started: bool,
+    /// Process group that gave its terminal to the program.
+    terminal_owner: Option<ProcessGroup>,
     /// Latest end of the lease's validity that was reported to the watchdog.
     valid_until: u64,
     lease_lost: bool,
-    /// True after this process has killed the program because the validity has ended.
-    killed: bool,
 }
 
 /// Runs the program while holding the lease. Returns the exit code for `hold`.
@@ -102,10 +100,11 @@ pub(super) async fn run(
     match Holder::start(leadership, args).await {
         Ok(mut holder) => {
             let code = holder.watch(&args.program, signals).await;
-            // The watchdog exits after its last message.
-            let _ = holder.watchdog.wait();
+            // After the last message of the watchdog, only it and the backstop are left.
+            let ended = holder.kill_all().await;
+            let code = code.and_then(|code| ended.map(|()| code));
             // If the program could not be started, release the lease immediately: another machine may be able to start it.
-            if code.is_ok() && holder.program.is_some() {
+            if code.is_ok() && holder.has_started {
                 tokio::select! {
                     () = tokio::time::sleep_until(release_at) => {}
                     () = wait_until_lost(&holder.leadership) => {}
@@ -133,17 +132,17 @@ impl Holder {
             ("REGENT_LEASE_TOKEN", leadership.token().to_string()),
         ];
         match start_watchdog(validity_ms, &environment, args).await {
-            Ok((watchdog, stream)) => {
+            Ok((processes, stream)) => {
                 let (reader, commands) = stream.into_split();
                 Ok(Self {
                     schedule: KillSchedule::new(validity_ms),
-                    watchdog,
+                    processes,
                     events: BufReader::new(reader).lines(),
                     commands,
-                    program: None,
+                    has_started: false,
+                    terminal_owner: None,
                     valid_until: leadership.valid_until(),
                     lease_lost: false,
-                    killed: false,
                     leadership,
                 })
             }
@@ -168,7 +167,7 @@ impl Holder {
                     match event {
                         WatchdogEvent::Started(pid) => sent = self.program_started(pid).await,
                         WatchdogEvent::StartFailed(errno) => {
-                            self.program = None;
+                            self.has_started = false;
                             return Ok(report_start_failure(program, errno));
                         }
                         WatchdogEvent::TooLate => {
@@ -184,7 +183,8 @@ impl Holder {
                     sent = self.report_lease(status).await;
                 }
                 signal = signals.next() => sent = self.send(WatchdogCommand::Signal(signal)).await,
-                () = tokio::time::sleep(remaining), if !self.killed => self.kill_program(),
+                // The watchdog should have stopped the program before.
+                () = tokio::time::sleep(remaining) => break,
             }
         }
         self.stop_without_watchdog().await
@@ -209,17 +209,15 @@ impl Holder {
 
     async fn program_started(&mut self, pid: i32) -> io::Result<()> {
         let group = ProcessGroup::new(pid).ok_or(io::ErrorKind::InvalidData)?;
-        self.program = Some(Program {
-            group,
-            leader: u32::try_from(pid).ok().and_then(|pid| ProcessId::of(pid).ok()),
-        });
+        self.has_started = true;
         let owner = terminal::pass_to(group).map_or(0, |own| own.as_raw_nonzero().get());
+        self.terminal_owner = ProcessGroup::new(owner);
         self.send(WatchdogCommand::TerminalOwner(owner)).await
     }
 
     /// Returns the exit code of the program, or [`LEASE_LOST`] if it was stopped because of the lease.
     fn exit_code(&self, code: u8, lease_ended: bool) -> u8 {
-        if !(self.lease_lost || lease_ended || self.killed) {
+        if !(self.lease_lost || lease_ended) {
             return code;
         }
         if !self.lease_lost {
@@ -228,14 +226,6 @@ impl Holder {
             ));
         }
         LEASE_LOST
-    }
-
-    /// Kills the program when the validity of the lease ends. The watchdog should have stopped it before.
-    fn kill_program(&mut self) {
-        self.killed = true;
-        if let Some(group) = self.program_group() {
-            let _ = group.signal(Signal::KILL);
-        }
     }
 
     async fn send(&mut self, command: WatchdogCommand) -> io::Result<()> {
@@ -247,41 +237,43 @@ impl Holder {
 
     /// Kills the program if the watchdog has ended or does not respond, and waits for its end.
     async fn stop_without_watchdog(&mut self) -> anyhow::Result<u8> {
-        let _ = self.watchdog.kill();
         // The kernel kills a frozen watchdog at this time.
         let is_lease_over = boot_ms() + self.schedule.kill_ms >= self.valid_until;
-        if let Some(group) = self.program_group() {
-            let _ = group.signal(Signal::KILL);
-            let deadline = tokio::time::Instant::now() + KILL_TIMEOUT;
-            while group.is_alive().unwrap_or(true) {
-                if tokio::time::Instant::now() >= deadline {
-                    anyhow::bail!("the watchdog has ended, and the program still runs after SIGKILL");
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
+        self.kill_all().await?;
+        if let Some(owner) = self.terminal_owner {
+            terminal::restore(owner);
         }
-        if self.lease_lost || self.killed || is_lease_over {
+        if self.lease_lost || is_lease_over {
             return Ok(self.exit_code(LEASE_LOST, true));
         }
         anyhow::bail!("the watchdog has ended, so the program was stopped")
     }
 
-    /// Returns the process group of the program. The watchdog reports it before the program starts.
-    fn program_group(&self) -> Option<ProcessGroup> {
-        let Program { group, leader } = self.program?;
-        let number = group.pid().as_raw_nonzero().get().unsigned_abs();
-        // If another process has this PID now, the program's group is empty and its number was reused.
-        let is_reused = ProcessId::of(number).is_ok_and(|now| leader != Some(now));
-        (!is_reused).then_some(group)
+    /// Kills all descendants and waits for their end. The lease is kept for as long as one of them survives.
+    async fn kill_all(&mut self) -> anyhow::Result<()> {
+        let deadline = tokio::time::Instant::now() + KILL_TIMEOUT;
+        // The backstop ends last, because this process may be killed too.
+        let Processes {
+            descendants,
+            backstop,
+        } = &mut self.processes;
+        while !descendants.kill(Some(*backstop)).unwrap_or(false) {
+            anyhow::ensure!(
+                self.leadership.is_valid() || tokio::time::Instant::now() < deadline,
+                "the lease has ended, and a process of the program still runs after SIGKILL"
+            );
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 }
 
-/// Starts the watchdog and waits for its connection.
+/// Starts the backstop, which starts the watchdog, and waits for the connection of the watchdog.
 async fn start_watchdog(
     validity_ms: u64,
     environment: &[(&str, String)],
     args: &HoldArgs,
-) -> anyhow::Result<(Child, UnixStream)> {
+) -> anyhow::Result<(Processes, UnixStream)> {
     // An abstract socket needs no writable directory. Any process on this machine can connect to it, so check the PID.
     let socket = secrets::random("regent-hold-");
     let listener = SocketAddr::from_abstract_name(&socket)
@@ -291,20 +283,16 @@ async fn start_watchdog(
             UnixListener::from_std(listener)
         })
         .context("cannot create a socket for the watchdog")?;
-    let mut watchdog = Command::new(super::own_executable())
-        .args([
-            "internal",
-            "watchdog",
-            "--validity-ms",
-            &validity_ms.to_string(),
-            "--socket",
-        ])
-        .arg(&socket)
-        .args(args.pid_namespace.then_some("--pid-namespace"))
-        .arg("--")
-        .args(&args.program)
+    let mut descendants = Descendants::adopt().context("cannot follow the descendants of the program")?;
+    let watchdog = WatchdogArgs {
+        socket,
+        validity_ms,
+        pid_namespace: args.pid_namespace,
+        program: args.program.clone(),
+    };
+    let mut backstop = watchdog
+        .command(&["backstop"])
         .envs(environment.iter().map(|(name, value)| (name, value)))
-        .process_group(0)
         .spawn()
         .context("cannot start the watchdog")?;
     let deadline = tokio::time::Instant::now() + START_TIMEOUT;
@@ -313,15 +301,15 @@ async fn start_watchdog(
             accepted = listener.accept() => {
                 let (stream, _) = accepted.context("cannot accept the connection of the watchdog")?;
                 let peer = stream.peer_cred().context("cannot identify the watchdog")?.pid();
-                if peer.and_then(|pid| u32::try_from(pid).ok()) == Some(watchdog.id()) {
-                    return Ok((watchdog, stream));
+                let members = descendants.list().context("cannot identify the watchdog")?;
+                if members.iter().any(|member| Some(member.process.pid.cast_signed()) == peer) {
+                    return Ok((Processes { descendants, backstop: backstop.id() }, stream));
                 }
             }
             () = tokio::time::sleep(POLL_INTERVAL) => {
-                let exit_status = watchdog.try_wait().context("cannot check the watchdog")?;
+                let exit_status = backstop.try_wait().context("cannot check the watchdog")?;
                 if exit_status.is_some() || tokio::time::Instant::now() >= deadline {
-                    let _ = watchdog.kill();
-                    let _ = watchdog.wait();
+                    let _ = descendants.kill(None);
                     anyhow::bail!("the watchdog did not start: {exit_status:?}");
                 }
             }

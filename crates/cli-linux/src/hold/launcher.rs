@@ -12,7 +12,7 @@
 use std::ffi::OsString;
 use std::io::{self, Read as _, Write as _};
 use std::os::linux::net::SocketAddrExt as _;
-use std::os::unix::net::{SocketAddr, UnixStream};
+use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Command, ExitCode, ExitStatus};
 use std::time::Duration;
@@ -21,14 +21,21 @@ use anyhow::Context as _;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{SIGKILL, SIGTERM, kill};
+use regent_linux::lifeline::poll_for;
 use regent_linux::watchdog::LEFTOVER_GRACE_MS;
+use rustix::event::{PollFd, PollFlags};
+use rustix::net::sockopt::socket_peercred;
 use rustix::process::{
-    Pid, Signal, WaitOptions, getegid, geteuid, getpid, set_parent_process_death_signal, wait,
+    Pid, Signal, WaitId, WaitIdOptions, WaitOptions, getegid, geteuid, getpgid, getpid,
+    set_parent_process_death_signal, wait, waitid,
 };
 use rustix::thread::{CapabilitySet, capabilities, configure_capability_in_ambient_set, set_capabilities};
 
 use super::{exit_code, signals};
 use crate::output;
+
+/// Interval at which a child is checked until it has connected.
+const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Flags of `regent internal launch`.
 #[derive(Debug, Clone, clap::Args)]
@@ -118,6 +125,25 @@ fn launch(args: &LaunchArgs) -> anyhow::Result<u8> {
             let code = reap_until_exit(program)?;
             end_leftovers();
             Ok(code)
+        }
+    }
+}
+
+/// Waits for a connection from the process group that a child leads. Returns `None` if the child ends before.
+pub(super) fn accept_from(listener: &UnixListener, child: Pid) -> io::Result<Option<UnixStream>> {
+    loop {
+        let mut fds = [PollFd::new(listener, PollFlags::IN)];
+        poll_for(&mut fds, Some(ACCEPT_POLL_INTERVAL))?;
+        if !fds[0].revents().is_empty() {
+            // Any process on this machine can connect to an abstract socket.
+            let (stream, _) = listener.accept()?;
+            if getpgid(Some(socket_peercred(&stream)?.pid)) == Ok(child) {
+                return Ok(Some(stream));
+            }
+        }
+        let without_reaping = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        if waitid(WaitId::Pid(child), without_reaping)?.is_some() {
+            return Ok(None);
         }
     }
 }

@@ -32,7 +32,7 @@ pub(super) enum WatchdogEvent {
     StartFailed(i32),
     /// The remaining validity of the lease was too short to start the program.
     TooLate,
-    /// The program and its process group have ended.
+    /// The program and all its descendants have ended.
     Exited {
         /// Exit code of the program, or 128 + N for signal N.
         code: u8,

@@ -5,6 +5,8 @@
 
 use std::io;
 
+use nix::sys::signal::{SIGCHLD, SigSet};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
 use procfs::process::Process;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::signal::unix::{SignalKind, signal};
@@ -24,11 +26,23 @@ pub(super) fn survive_forwarded() -> io::Result<()> {
         .enable_io()
         .build()?;
     let _entered = runtime.enter();
-    for kind in forwarded()? {
+    // If SIGCHLD stayed ignored, the kernel would discard the exit codes of children.
+    for kind in forwarded()?.into_iter().chain([SignalKind::child()]) {
         // The handler stays installed after this is dropped.
         drop(signal(kind)?);
     }
     Ok(())
+}
+
+/// Returns a descriptor that becomes readable when a child ends or stops. Call it after starting the program, which would
+/// inherit the blocked signal.
+pub(super) fn child_events() -> io::Result<SignalFd> {
+    let signals = SigSet::from(SIGCHLD);
+    signals.thread_block()?;
+    Ok(SignalFd::with_flags(
+        &signals,
+        SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK,
+    )?)
 }
 
 /// Passes the forwarded signals on to the process group that `program` leads, if it has created one, as `timeout` and

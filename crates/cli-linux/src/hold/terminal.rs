@@ -1,11 +1,10 @@
 //! Gives the program access to the terminal.
 //!
 //! The program runs in its own process group, and only the foreground group can read from the terminal. So `hold` makes
-//! the program's group the foreground group, if it is in the foreground itself. The watchdog restores `hold` afterwards,
-//! since the kernel stops a background process that changes the foreground group.
+//! the program's group the foreground group, if it is in the foreground itself. The watchdog restores the former group
+//! afterwards, also if `hold` was killed.
 
 use std::io::{IsTerminal as _, stdin};
-use std::process::ExitCode;
 
 use nix::sys::signal::{SIGTTOU, SigSet};
 use rustix::process::{Pid, Signal, getpgrp};
@@ -29,14 +28,9 @@ pub(super) fn pass_to(group: ProcessGroup) -> Option<Pid> {
     Some(own)
 }
 
-/// Runs `regent internal terminal`: passes the foreground from this process's group to another.
-pub(crate) fn restore(group: i32) -> ExitCode {
-    // The program may have left another group in the foreground. SIGTTOU would then stop this process.
+/// Makes a process group the foreground group again.
+pub(super) fn restore(group: ProcessGroup) {
+    // This process is in the background, where SIGTTOU would stop it.
     let _ = SigSet::from(SIGTTOU).thread_block();
-    let restored = ProcessGroup::new(group).is_some_and(|group| tcsetpgrp(stdin(), group.pid()).is_ok());
-    if restored {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    }
+    let _ = tcsetpgrp(stdin(), group.pid());
 }

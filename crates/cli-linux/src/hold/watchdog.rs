@@ -1,47 +1,51 @@
-//! The watchdog: parent process of the program. Stops the program before another candidate can acquire the lease, even if
-//! `hold` was killed or is frozen. If the watchdog is killed or frozen itself, `backstop` stops the program.
+//! The watchdog: parent process of the program. Stops the program and its descendants before another candidate can acquire
+//! the lease, even if `hold` was killed or is frozen. If the watchdog is killed or frozen itself, `backstop` stops them.
 //!
-//! A single thread without tokio waits in `poll` for the socket to `hold`, for the program's pidfd and for a timer. The
+//! A single thread without tokio waits in `poll` for the socket to `hold`, for its children and for a timer. The
 //! timer's clock continues while the machine is suspended, so the watchdog acts immediately after a resume. The watchdog
 //! leads its own process group, so signals to `hold` or the program do not reach it.
 //!
-//! Invariant: the program is reaped only after its process group is empty, so the number of the group cannot be reused while
-//! the watchdog signals it.
+//! Invariant: the watchdog reports the end of the program only when it has no child left. It is a subreaper, so no
+//! descendant is left either.
 
 use std::ffi::OsString;
 use std::io::{self, Read as _, Write as _};
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
-use std::os::unix::process::CommandExt as _;
-use std::process::{Child, Command, ExitCode};
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::process::{Command, ExitCode, ExitStatus};
 use std::time::Duration;
 
+use nix::sys::signalfd::SignalFd;
 use regent_client::clock::boot_ms;
+use regent_linux::family::{send_kill, send_term};
+use regent_linux::lifeline::poll_for;
 use regent_linux::watchdog::{Action, Event, KillSchedule, KillTimer, Plan};
-use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::net::sockopt::socket_peercred;
-use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions, getpgid, pidfd_open, waitid};
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, WaitOptions, wait};
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, timerfd_create, timerfd_settime,
 };
 
-use super::backstop::GroupKiller;
+use super::descendants::Descendants;
 use super::group::ProcessGroup;
-use super::launcher::{LaunchArgs, Stage};
+use super::launcher::{LaunchArgs, Stage, accept_from};
 use super::messages::{MAX_LINE, WatchdogCommand, WatchdogEvent};
-use super::{exit_code, signals};
-use crate::secrets;
+use super::{exit_code, signals, terminal};
+use crate::{output, secrets};
 
 /// Timeout for the first message of `hold`, which sends it immediately after the connection.
 const FIRST_COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which the process group is checked while it stops.
-const STOPPING_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Interval at which the program is checked if the kernel has no pidfd (before Linux 5.3), or if it could be stopped from
-/// a terminal.
-const RUNNING_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval at which SIGKILL is repeated, for processes that the previous one has missed.
+const KILL_INTERVAL: Duration = Duration::from_millis(10);
+/// Time after SIGKILL at which remaining processes are reported. They belong to another user, or are blocked in the kernel.
+const SURVIVOR_NOTICE_DELAY_MS: u64 = 5_000;
+/// Replaces [`KILL_INTERVAL`] after that report.
+const SURVIVOR_KILL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Flags of `regent internal watchdog`.
+/// Flags of `regent internal watchdog` and `backstop`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct WatchdogArgs {
     /// Name of the abstract socket of `hold`.
@@ -58,13 +62,41 @@ pub(crate) struct WatchdogArgs {
     pub(super) program: Vec<OsString>,
 }
 
+impl WatchdogArgs {
+    /// Returns a command of `regent internal` with these flags, which leads its own process group.
+    pub(super) fn command(&self, subcommand: &[&str]) -> Command {
+        let mut command = Command::new(super::own_executable());
+        command
+            .arg("internal")
+            .args(subcommand)
+            .args(["--validity-ms", &self.validity_ms.to_string()])
+            .args(["--socket", &self.socket])
+            .args(self.pid_namespace.then_some("--pid-namespace"))
+            .arg("--")
+            .args(&self.program)
+            .process_group(0);
+        command
+    }
+}
+
 /// Runs the watchdog.
-pub(crate) fn main(args: &WatchdogArgs) -> ExitCode {
+pub(crate) fn main(args: &WatchdogArgs, backstop_socket: &str) -> ExitCode {
+    // After an error, the program must not run unwatched. The backstop kills it as soon as this socket closes.
+    let Ok(_backstop) = connect_to_backstop(backstop_socket) else {
+        return ExitCode::FAILURE;
+    };
     match Watchdog::start(args).and_then(Watchdog::run) {
         Ok(()) => ExitCode::SUCCESS,
         // `hold` notices the closed socket and reports the failure. Stderr belongs to the program.
         Err(_) => ExitCode::FAILURE,
     }
+}
+
+/// Waits until the backstop is ready. It kills all its descendants when the returned socket closes.
+fn connect_to_backstop(socket: &str) -> io::Result<UnixStream> {
+    let mut stream = UnixStream::connect_addr(&SocketAddr::from_abstract_name(socket)?)?;
+    stream.read_exact(&mut [0])?;
+    Ok(stream)
 }
 
 /// Connection to `hold`.
@@ -77,7 +109,7 @@ struct Connection {
 /// State of the terminal that the program may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Terminal {
-    /// `hold` has not sent [`WatchdogCommand::TerminalOwner`] yet. The program is not reaped before.
+    /// `hold` has not sent [`WatchdogCommand::TerminalOwner`] yet. The watchdog does not end before.
     Unknown,
     /// The program has no terminal.
     None,
@@ -85,20 +117,31 @@ enum Terminal {
     BorrowedFrom(ProcessGroup),
 }
 
+/// Progress of killing the descendants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Killing {
+    NotDue,
+    Since(u64),
+    /// Some have survived SIGKILL, and were reported.
+    Survivors,
+}
+
 struct Watchdog {
     connection: Option<Connection>,
-    /// `None` once the program was killed or has ended.
-    kill_timer: Option<KillTimer>,
-    group_killer: Option<GroupKiller>,
+    kill_timer: KillTimer,
     /// The `errno` with which the program could not be started.
     start_failure: Option<i32>,
     plan: Plan,
-    program: Child,
+    descendants: Descendants,
+    child_events: SignalFd,
+    /// Process group that the program leads.
     group: ProcessGroup,
-    pidfd: Option<OwnedFd>,
+    has_pid_namespace: bool,
     timer: OwnedFd,
     terminal: Terminal,
-    program_ended: bool,
+    killing: Killing,
+    /// Exit code of the program, once it is reaped.
+    code: Option<u8>,
 }
 
 impl Watchdog {
@@ -121,12 +164,7 @@ impl Watchdog {
         )?;
         let mut kill_timer = KillTimer::new()?;
         kill_timer.set(plan.last_resort())?;
-        let mut group_killer = GroupKiller::start()?;
-        if group_killer.is_none() && !args.pid_namespace {
-            crate::output::note(
-                "/bin/sh is missing, so children of the program survive a killed watchdog; use --pid-namespace",
-            );
-        }
+        let descendants = Descendants::adopt()?;
         let launch = LaunchArgs {
             socket: secrets::random("regent-launch-"),
             stage: if args.pid_namespace {
@@ -137,70 +175,102 @@ impl Watchdog {
             program: args.program.clone(),
         };
         let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(&launch.socket)?)?;
-        let program = launch.command().process_group(0).spawn()?;
-        let pid = Pid::from_child(&program);
+        let pid = Pid::from_child(&launch.command().process_group(0).spawn()?);
         let group = ProcessGroup::new(pid.as_raw_nonzero().get()).expect("a child never has PID 1");
-        if let Some(killer) = &mut group_killer {
-            killer.arm(group)?;
-        }
+        let child_events = signals::child_events()?;
         connection.send(WatchdogEvent::Started(pid.as_raw_nonzero().get()));
-        let start_failure = permit_start(&listener, &program, group).inspect_err(|_| {
-            let _ = group.signal(Signal::KILL);
-        })?;
+        let start_failure = permit_start(&listener, pid)?;
         Ok(Self {
             connection: Some(connection),
-            kill_timer: Some(kill_timer),
-            group_killer,
+            kill_timer,
             start_failure,
             plan,
-            program,
+            descendants,
+            child_events,
             group,
-            // The child was not reaped yet, so this PID cannot belong to another process.
-            pidfd: pidfd_open(pid, PidfdFlags::empty()).ok(),
+            has_pid_namespace: args.pid_namespace,
             timer,
             terminal: Terminal::Unknown,
-            program_ended: false,
+            killing: Killing::NotDue,
+            code: None,
         })
     }
 
+    /// Carries out the plan until all descendants have ended.
     fn run(mut self) -> io::Result<()> {
-        let watched = self.watch();
-        if watched.is_err() {
-            // The program must not run unwatched.
-            let _ = self.group.signal(Signal::KILL);
-        }
-        watched?;
-        self.finish()
-    }
-
-    /// Carries out the plan until the program's process group is empty.
-    fn watch(&mut self) -> io::Result<()> {
         loop {
+            self.kill_timer.set(self.plan.last_resort())?;
+            let has_children = self.reap()?;
+            if !has_children && self.terminal != Terminal::Unknown {
+                self.finish();
+                return Ok(());
+            }
             while let Some(action) = self.plan.next_action(boot_ms()) {
-                let _ = match action {
-                    Action::Terminate => self.group.terminate(),
-                    Action::Kill => self.group.signal(Signal::KILL).map(|()| self.kill_timer = None),
-                };
-            }
-            if let Some(timer) = &mut self.kill_timer {
-                timer.set(self.plan.last_resort())?;
-            }
-            if !self.program_ended && self.has_program_ended()? {
-                self.program_ended = true;
-                if self.group.is_alive()? {
-                    self.plan.handle(boot_ms(), Event::ProgramEnded);
-                    continue;
+                match action {
+                    Action::Terminate => self.terminate()?,
+                    Action::Kill => self.killing = Killing::Since(boot_ms()),
                 }
             }
-            if self.program_ended && self.terminal != Terminal::Unknown && !self.group.is_alive()? {
-                return Ok(());
+            if self.killing != Killing::NotDue {
+                self.kill()?;
             }
             self.wait()?;
             self.handle_commands();
         }
     }
 
-    /// Waits for a message, the end of the program or the next deadline.
+    /// Reaps the program and orphans. Returns whether a child is left.
+    fn reap(&mut self) -> io::Result<bool> {
+        self.child_events.read_signal()?;
+        loop {
+            let (pid, status) = match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) {
+                Ok(Some(changed)) => changed,
+                Ok(None) => return Ok(true),
+                Err(Errno::CHILD) => return Ok(false),
+                Err(errno) => return Err(errno.into()),
+            };
+            if self.code.is_some() || pid != self.group.pid() {
+                continue;
+            }
+            if !status.stopped() {
+                self.code = Some(exit_code::for_status(ExitStatus::from_raw(status.as_raw())));
+                self.plan.handle(boot_ms(), Event::ProgramEnded);
+            } else if matches!(self.terminal, Terminal::BorrowedFrom(_)) {
+                // The user's shell does not know a program that was stopped from the terminal, and could not continue it.
+                self.group.signal(Signal::CONT)?;
+            }
+        }
+    }
+
+    /// Sends SIGTERM to all descendants.
+    fn terminate(&mut self) -> io::Result<()> {
+        if self.has_pid_namespace && self.code.is_none() {
+            // The init process of the namespace passes it on.
+            let _ = self.group.terminate();
+        } else {
+            send_term(&self.descendants.list()?);
+        }
+        Ok(())
+    }
+
+    /// Sends SIGKILL to all descendants.
+    fn kill(&mut self) -> io::Result<()> {
+        let members = self.descendants.list()?;
+        send_kill(&members);
+        if let Killing::Since(since) = self.killing
+            && boot_ms() >= since + SURVIVOR_NOTICE_DELAY_MS
+            && let Some(survivor) = members.first()
+        {
+            self.killing = Killing::Survivors;
+            let pid = survivor.process.pid;
+            output::note(&format!(
+                "cannot kill process {pid} of the program; waiting for its end"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Waits for a message, a change of a child or the next deadline.
     fn wait(&mut self) -> io::Result<()> {
         // A time in the past fires immediately, but 0 would disable the timer.
         let deadline = self.plan.next_deadline().map_or(0, |deadline| deadline.max(1));
@@ -212,31 +282,19 @@ impl Watchdog {
             },
         };
         timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &deadline)?;
-        let mut fds = vec![PollFd::new(&self.timer, PollFlags::IN)];
+        let mut fds = vec![
+            PollFd::new(&self.timer, PollFlags::IN),
+            PollFd::new(&self.child_events, PollFlags::IN),
+        ];
         if let Some(connection) = &self.connection {
             fds.push(PollFd::new(&connection.stream, PollFlags::IN));
         }
-        if !self.program_ended
-            && let Some(pidfd) = &self.pidfd
-        {
-            fds.push(PollFd::from_borrowed_fd(pidfd.as_fd(), PollFlags::IN));
-        }
-        let has_terminal = matches!(self.terminal, Terminal::BorrowedFrom(_));
-        let poll_interval = if self.program_ended {
-            Some(STOPPING_POLL_INTERVAL)
-        } else if self.pidfd.is_none() || has_terminal {
-            Some(RUNNING_POLL_INTERVAL)
-        } else {
-            None
+        let timeout = match self.killing {
+            Killing::NotDue => None,
+            Killing::Since(_) => Some(KILL_INTERVAL),
+            Killing::Survivors => Some(SURVIVOR_KILL_INTERVAL),
         };
-        let timeout = poll_interval.map(|interval| Timespec {
-            tv_sec: 0,
-            tv_nsec: interval.subsec_nanos().into(),
-        });
-        match poll(&mut fds, timeout.as_ref()) {
-            Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),
-            Err(errno) => Err(errno.into()),
-        }
+        poll_for(&mut fds, timeout)
     }
 
     /// Handles all received messages, and the end of `hold`.
@@ -250,7 +308,9 @@ impl Watchdog {
                 WatchdogCommand::ValidUntil(time) => self.plan.handle(boot_ms(), Event::Renewed(time)),
                 WatchdogCommand::LeaseLost => self.plan.handle(boot_ms(), Event::LeaseLost),
                 WatchdogCommand::Signal(number) => {
-                    if let Some(signal) = Signal::from_named_raw(number) {
+                    if self.code.is_none()
+                        && let Some(signal) = Signal::from_named_raw(number)
+                    {
                         let _ = self.group.signal(signal);
                     }
                 }
@@ -264,35 +324,19 @@ impl Watchdog {
             if self.terminal == Terminal::Unknown {
                 self.terminal = Terminal::None;
             }
-            if !self.program_ended {
+            if self.code.is_none() {
                 self.plan.handle(boot_ms(), Event::HoldEnded);
             }
         }
     }
 
-    /// Returns whether the program has ended, without reaping it. Continues a program that was stopped from the terminal:
-    /// the user's shell does not know it and could not continue it.
-    fn has_program_ended(&self) -> io::Result<bool> {
-        if has_exited(&self.program)? {
-            return Ok(true);
-        }
-        let pid = WaitId::Pid(Pid::from_child(&self.program));
-        let stopped = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG;
-        if matches!(self.terminal, Terminal::BorrowedFrom(_)) && waitid(pid, stopped)?.is_some() {
-            self.group.signal(Signal::CONT)?;
-        }
-        Ok(false)
-    }
-
-    /// Returns the terminal, reaps the program and reports its exit code.
-    fn finish(mut self) -> io::Result<()> {
-        // The number of the group can be reused once the program is reaped.
-        self.kill_timer = None;
-        self.group_killer = None;
+    /// Returns the terminal and reports the exit code of the program.
+    fn finish(self) {
+        drop(self.kill_timer);
         if let Terminal::BorrowedFrom(owner) = self.terminal {
-            return_terminal(self.group, owner);
+            terminal::restore(owner);
         }
-        let code = exit_code::for_status(self.program.wait()?);
+        let code = self.code.unwrap_or(exit_code::HOLD_FAILED);
         if let Some(mut connection) = self.connection {
             connection.send(match self.start_failure {
                 Some(errno) => WatchdogEvent::StartFailed(errno),
@@ -302,7 +346,6 @@ impl Watchdog {
                 },
             });
         }
-        Ok(())
     }
 }
 
@@ -356,20 +399,10 @@ impl Connection {
 }
 
 /// Lets the launcher start the program. Returns the `errno` if that failed, or `None` if the program runs.
-fn permit_start(listener: &UnixListener, launcher: &Child, group: ProcessGroup) -> io::Result<Option<i32>> {
-    let mut stream = loop {
-        let timeout = Timespec::try_from(STOPPING_POLL_INTERVAL).expect("a short interval");
-        if poll(&mut [PollFd::new(listener, PollFlags::IN)], Some(&timeout)).is_ok_and(|ready| ready > 0) {
-            // Any process on this machine can connect to an abstract socket.
-            let (stream, _) = listener.accept()?;
-            if getpgid(Some(socket_peercred(&stream)?.pid)) == Ok(group.pid()) {
-                break stream;
-            }
-        }
-        if has_exited(launcher)? {
-            // It has printed the reason.
-            return Ok(Some(0));
-        }
+fn permit_start(listener: &UnixListener, launcher: Pid) -> io::Result<Option<i32>> {
+    let Some(mut stream) = accept_from(listener, launcher)? else {
+        // It has printed the reason.
+        return Ok(Some(0));
     };
     stream.write_all(&[0])?;
     let mut errno = [0; 4];
@@ -377,20 +410,4 @@ fn permit_start(listener: &UnixListener, launcher: &Child, group: ProcessGroup) 
         .read_exact(&mut errno)
         .ok()
         .map(|()| i32::from_ne_bytes(errno)))
-}
-
-/// Returns whether a child has ended, without reaping it.
-fn has_exited(child: &Child) -> io::Result<bool> {
-    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-    Ok(waitid(WaitId::Pid(Pid::from_child(child)), options)?.is_some())
-}
-
-/// Makes `to` the foreground group of the terminal again. Only a process in the foreground group may do this, so a helper is
-/// started in the program's group. That group still exists, since the program was not reaped.
-fn return_terminal(from: ProcessGroup, to: ProcessGroup) {
-    let _ = Command::new(super::own_executable())
-        .args(["internal", "terminal", "--group"])
-        .arg(to.pid().as_raw_nonzero().to_string())
-        .process_group(from.pid().as_raw_nonzero().get())
-        .status();
 }
