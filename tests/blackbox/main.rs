@@ -10,6 +10,7 @@
 #![cfg_attr(not(feature = "testing"), allow(dead_code))]
 
 mod acceptance;
+mod addresses;
 mod agent_outage;
 mod architecture;
 mod audit;

@@ -5,11 +5,11 @@ use regent_harness::regent_command;
 #[test]
 fn invalid_otlp_endpoint_is_rejected_at_startup() {
     let texts = [
-        "collector:4318",
+        "grpc://collector:4317",
         "http://127.0.0.1:4318",
         "not an http or https URL",
     ];
-    assert_rejected("collector:4318", &texts);
+    assert_rejected("grpc://collector:4317", &texts);
 }
 
 #[cfg(not(feature = "otlp"))]

@@ -48,7 +48,7 @@ impl FromStr for OtlpEndpoint {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let problem = match Url::parse(text.trim()) {
+        let problem = match Url::parse(&regent_dial::with_scheme(text.trim())) {
             Err(_) => "not a URL",
             Ok(url) if !matches!(url.scheme(), "http" | "https") => "not an http or https URL",
             Ok(url) if !url.username().is_empty() || url.password().is_some() => {
@@ -86,6 +86,8 @@ mod tests {
         for (text, traces) in [
             ("http://127.0.0.1:4318", "http://127.0.0.1:4318/v1/traces"),
             (" https://otel.example/ ", "https://otel.example/v1/traces"),
+            ("collector:4318", "https://collector:4318/v1/traces"),
+            ("127.0.0.1:4318", "http://127.0.0.1:4318/v1/traces"),
             ("http://a:1/otlp/", "http://a:1/otlp/v1/traces"),
             ("http://[::1]:1/v1/traces", "http://[::1]:1/v1/traces"),
         ] {
@@ -96,8 +98,8 @@ mod tests {
     #[test]
     fn error_for_invalid_endpoint_hides_its_password() {
         for (text, problem) in [
-            ("127.0.0.1:4318", "not a URL"),
-            ("collector:4318", "not an http or https URL"),
+            ("", "not a URL"),
+            ("grpc://collector:4317", "not an http or https URL"),
             ("http://a:1/?x=y", "query and fragment"),
             ("http://me:secret@a:1", "OTEL_EXPORTER_OTLP_HEADERS"),
             ("http://me:sec/secret@a:1", "not a URL"),

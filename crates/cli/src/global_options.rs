@@ -258,7 +258,7 @@ mod tests {
         let urls = parse_urls("https://a:8000/console/homes?x#y, b/console, https://console/behind/proxy/");
         assert_eq!(
             urls.unwrap(),
-            ["https://a:8000", "http://b", "https://console/behind/proxy"]
+            ["https://a:8000", "https://b", "https://console/behind/proxy"]
         );
     }
 }

@@ -16,7 +16,7 @@ use reqwest::header::HeaderValue;
 use tokio::net::TcpStream;
 
 use crate::Error;
-use crate::connect::{Resolver, parse_server, proxy_of, proxy_settings};
+use crate::connect::{Resolver, parse_server, proxy_of, proxy_settings, require_private};
 
 /// Default timeout of one call, including all retries. Longer than a failover of the cluster and than the deadline of a
 /// node for one write (10 s).
@@ -53,6 +53,7 @@ pub struct Client {
 pub(crate) struct ServerPool {
     pub(crate) http: reqwest::Client,
     tls: Arc<ClientConfig>,
+    issuer: Issuer,
     proxies: Proxies,
     /// The servers that the caller has given.
     given: Vec<Url>,
@@ -62,8 +63,17 @@ pub(crate) struct ServerPool {
     preferred: AtomicUsize,
 }
 
+/// Source of the CAs that a client trusts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Issuer {
+    System,
+    /// The caller has chosen them, so only loopback may be reached without TLS.
+    Caller,
+}
+
 impl Client {
-    /// Creates a client for the nodes with these URLs, such as `https://10.0.0.1:8000`.
+    /// Creates a client for the nodes with these URLs, such as `https://10.0.0.1:8000`. The default scheme is `https`, except on
+    /// loopback.
     ///
     /// Pass the URLs of all nodes, so that the client survives the loss of any of them. Without a token, only
     /// [`login`](Self::login), [`version`](Self::version) and [`readyz`](Self::readyz) succeed. For `https` URLs the
@@ -84,7 +94,8 @@ impl Client {
     /// Reads the certificate files immediately, but only if a URL begins with `https`.
     ///
     /// # Errors
-    /// [`Error::Configuration`] as for [`Client::new`], and if a certificate file cannot be read.
+    /// [`Error::Configuration`] as for [`Client::new`], if a certificate file cannot be read, and for a CA together with an
+    /// `http` URL of another machine.
     pub fn with_trust<S: AsRef<str>>(
         servers: impl IntoIterator<Item = S>,
         token: Option<String>,
@@ -103,7 +114,12 @@ impl Client {
         trust: &Trust,
         proxies: Proxies,
     ) -> Result<Self, Error> {
-        let mut client = Self::create(servers, token, || trust.client_config(), proxies)?;
+        let issuer = if trust.ca.is_some() {
+            Issuer::Caller
+        } else {
+            Issuer::System
+        };
+        let mut client = Self::create(servers, token, || trust.client_config(), issuer, proxies)?;
         client.ca_file = trust.ca.as_deref().map(Arc::from);
         Ok(client)
     }
@@ -111,20 +127,21 @@ impl Client {
     /// Creates a client with the caller's TLS configuration and proxies.
     ///
     /// # Errors
-    /// As for [`Client::new`].
+    /// As for [`Client::new`], and for an `http` URL of another machine.
     pub fn with_tls<S: AsRef<str>>(
         servers: impl IntoIterator<Item = S>,
         token: Option<String>,
         tls: Arc<ClientConfig>,
         proxies: Proxies,
     ) -> Result<Self, Error> {
-        Self::create(servers, token, || Ok(tls), proxies)
+        Self::create(servers, token, || Ok(tls), Issuer::Caller, proxies)
     }
 
     fn create<S: AsRef<str>>(
         servers: impl IntoIterator<Item = S>,
         token: Option<String>,
         tls: impl FnOnce() -> Result<Arc<ClientConfig>, regent_tls::Error>,
+        issuer: Issuer,
         proxies: Proxies,
     ) -> Result<Self, Error> {
         let servers: Vec<Url> = servers
@@ -139,6 +156,9 @@ impl Client {
             ));
         }
         for server in &servers {
+            if issuer == Issuer::Caller {
+                require_private(server)?;
+            }
             proxy_of(&proxies, server)?;
         }
         // Installs the process-wide default, because other libraries in this process may need one. This client does
@@ -163,6 +183,7 @@ impl Client {
             pool: Arc::new(ServerPool {
                 http,
                 tls,
+                issuer,
                 proxies,
                 given: servers,
                 learned: Mutex::default(),
@@ -217,6 +238,7 @@ impl Client {
             pool: Arc::new(ServerPool {
                 http: self.pool.http.clone(),
                 tls: self.pool.tls.clone(),
+                issuer: self.pool.issuer,
                 proxies: self.pool.proxies.clone(),
                 given: vec![server],
                 learned: Mutex::default(),
@@ -238,6 +260,9 @@ impl Client {
     pub async fn connect(&self, server: &str, timeout: Duration) -> io::Result<TcpStream> {
         let invalid = |error: Error| io::Error::new(io::ErrorKind::InvalidInput, error.to_string());
         let server = parse_server(server).map_err(invalid)?;
+        if self.pool.issuer == Issuer::Caller {
+            require_private(&server).map_err(invalid)?;
+        }
         let host = server.host_str().unwrap_or_default();
         let port = server.port_or_known_default().unwrap_or_default();
         let address = format!("{host}:{port}");

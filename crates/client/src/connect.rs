@@ -36,17 +36,12 @@ pub fn proxy_settings(proxies: Proxies) -> reqwest::Proxy {
     reqwest::Proxy::custom(move |url| Some(proxy_of(&proxies, url).ok()??.url().to_owned()))
 }
 
-/// Parses the URL of a server. The default scheme is `http`.
+/// Parses the URL of a server. The default scheme is `https`, except on loopback.
 ///
 /// # Errors
 /// [`Error::Configuration`] if the text is no `http` or `https` URL.
 pub fn parse_server(text: &str) -> Result<Url, Error> {
-    let with_scheme = if text.contains("://") {
-        text.to_owned()
-    } else {
-        format!("http://{text}")
-    };
-    let url: Url = with_scheme
+    let url: Url = regent_dial::with_scheme(text)
         .parse()
         .map_err(|error| Error::Configuration(format!("{text:?} is not a valid server URL: {error}")))?;
     match url.scheme() {
@@ -55,4 +50,20 @@ pub fn parse_server(text: &str) -> Result<Url, Error> {
             "{text:?} is not a valid server URL: the scheme is {other}, not http or https"
         ))),
     }
+}
+
+/// Returns whether requests to a server would cross a network without encryption.
+pub fn is_exposed(server: &Url) -> bool {
+    server.scheme() != "https" && !regent_dial::is_on_loopback(server.as_str())
+}
+
+/// Rejects plain text on a network. A caller with its own CA expects that the server is verified.
+pub(crate) fn require_private(server: &Url) -> Result<(), Error> {
+    if !is_exposed(server) {
+        return Ok(());
+    }
+    Err(Error::Configuration(format!(
+        "a CA is set, but {} would get credentials in plain text: use https://",
+        server.origin().ascii_serialization()
+    )))
 }

@@ -16,7 +16,7 @@
 //! use regent_client::types::session::CreateSession;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let nodes = ["http://10.0.0.1:8000", "http://10.0.0.2:8000", "http://10.0.0.3:8000"];
+//! let nodes = ["https://10.0.0.1:8000", "https://10.0.0.2:8000", "https://10.0.0.3:8000"];
 //! let client = Client::new(nodes, std::env::var("REGENT_TOKEN").ok())?;
 //! let request = CreateSession::new("sleep".parse()?).env("GREETING", "hello");
 //! let session = client.start_session(&request).await?;
@@ -104,7 +104,7 @@ mod websocket;
 
 pub use client::{Client, Consistency};
 pub use commands::CommandFilter;
-pub use connect::{parse_server, proxy_settings};
+pub use connect::{is_exposed, parse_server, proxy_settings};
 pub use custom_agent::{CustomAgent, HandlerError, ReceivedCommand};
 pub use elector::{LeaderElector, Leadership, LeadershipStatus, LossReason};
 pub use error::Error;

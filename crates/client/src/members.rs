@@ -3,7 +3,6 @@
 //! The given addresses always stay. A member is added only after it has answered, because a client behind a proxy would otherwise
 //! wait for addresses that it can never reach. Invariant: a client that was given `https` sends its token to no `http` address.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -64,8 +63,7 @@ impl Client {
 }
 
 fn is_loopback(url: &Url) -> bool {
-    let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    host == "localhost" || host.parse().is_ok_and(|address: IpAddr| address.is_loopback())
+    regent_dial::is_on_loopback(url.as_str())
 }
 
 #[cfg(test)]
@@ -79,6 +77,7 @@ mod tests {
             "http://a:1",
             "http://b:1",
             "https://c:1",
+            "d:1",
             "http://127.0.0.1:1",
             "http://[::1]:1",
             "",

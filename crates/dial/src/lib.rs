@@ -2,10 +2,11 @@
 //!
 //! Nodes, agents and clients all connect through this crate. Some addresses of a name may not answer, often
 //! IPv6 addresses without a route. So IPv4 and IPv6 are tried in parallel as in RFC 8305, and the addresses
-//! of one family share the timeout. [`Proxies`] decides which connections use a proxy.
+//! of one family share the timeout. [`Proxies`] decides which connections use a proxy, and [`with_scheme`] which use TLS.
 
 mod proxy;
 mod resolver;
+mod scheme;
 
 use std::error::Error;
 use std::io;
@@ -24,6 +25,7 @@ use tower::{Service, ServiceExt as _};
 
 pub use proxy::{Proxies, Proxy, UnsupportedProxy};
 pub use resolver::{is_lookup_pending, resolve};
+pub use scheme::{is_on_loopback, with_scheme};
 
 /// Silence on a connection after which TCP checks that the other host still answers.
 const KEEPALIVE_TIME: Duration = Duration::from_mins(1);

@@ -99,7 +99,13 @@ impl Proxies {
         if self.not_direct.intercept(server).is_none() {
             return Ok(None);
         }
-        let parsed = Matcher::builder().all(&given).build().intercept(server);
+        // A password goes to another machine in plain text only if the variable says `http://`.
+        let url = if given.contains('@') {
+            crate::with_scheme(&given)
+        } else {
+            given.clone()
+        };
+        let parsed = Matcher::builder().all(&url).build().intercept(server);
         match parsed.filter(|proxy| proxy.uri().scheme_str() == Some("http")) {
             Some(parsed) => Ok(Some(Proxy {
                 uri: parsed.uri().clone(),
@@ -187,11 +193,20 @@ mod tests {
     }
 
     #[test]
+    fn password_of_a_remote_proxy_needs_a_scheme() {
+        for (given, is_used) in [
+            ("user:secret@proxy:1", false),
+            ("http://user:secret@proxy:1", true),
+            ("user:secret@127.0.0.1:1", true),
+        ] {
+            let found = proxy(&[("HTTPS_PROXY", given)], "https://cp.example");
+            assert_eq!(found.is_ok(), is_used, "{given}: {found:?}");
+        }
+    }
+
+    #[test]
     fn proxy_depends_on_scheme_and_no_proxy() {
-        let set = [
-            ("HTTPS_PROXY", "user:secret@proxy:1"),
-            ("NO_PROXY", "10.0.0.0/8,.internal"),
-        ];
+        let set = [("HTTPS_PROXY", "proxy:1"), ("NO_PROXY", "10.0.0.0/8,.internal")];
         let through = Ok(Some("http://proxy:1".to_owned()));
         assert_eq!(proxy(&set, "https://cp.example"), through);
         assert_eq!(proxy(&set, "http://cp.example"), Ok(None));

@@ -149,9 +149,20 @@ impl HomeStore {
                     max_retries: 2,
                     ..Default::default()
                 };
-                let builder = AmazonS3Builder::from_env()
+                let mut builder = AmazonS3Builder::from_env()
                     .with_url(format!("s3://{bucket}"))
                     .with_retry(retries);
+                for key in [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint] {
+                    match builder.get_config_value(&key) {
+                        Some(address) if address.is_empty() => {
+                            return Err("the variable with the endpoint is empty; set or remove it".into());
+                        }
+                        Some(address) => {
+                            builder = builder.with_config(key, regent_dial::with_scheme(&address))
+                        }
+                        None => {}
+                    }
+                }
                 let endpoint = builder.get_config_value(&AmazonS3ConfigKey::Endpoint);
                 let endpoint = endpoint
                     .as_deref()

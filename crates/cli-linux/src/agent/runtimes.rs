@@ -171,6 +171,14 @@ pub(crate) mod docker {
             ))
             .into());
         }
+        // The engine gets the secrets of sessions and the passwords of registries.
+        let expects_tls = std::env::var_os("DOCKER_TLS_VERIFY").is_some_and(|value| !value.is_empty());
+        if expects_tls && !host.starts_with("unix://") && !regent_dial::is_on_loopback(&host) {
+            return Err(UsageError(format!(
+                "DOCKER_TLS_VERIFY is set, but the agent would reach {host} in plain text: use unix:///PATH"
+            ))
+            .into());
+        }
         if let Some(home) = config
             .docker_home_path
             .as_ref()

@@ -278,8 +278,11 @@ impl ServerConfig {
     pub(crate) fn advertised_http(&self, listen: SocketAddr) -> Result<String, UsageError> {
         let has_tls = self.tls_cert.is_some() || self.issues_certificate;
         let scheme = if has_tls { "https" } else { "http" };
-        let configured = self.advertise_http.clone();
-        let url = configured.unwrap_or_else(|| format!("{scheme}://{listen}"));
+        let url = match self.advertise_http.as_deref().filter(|url| !url.is_empty()) {
+            Some(url) if url.contains("://") => url.to_owned(),
+            Some(address) => format!("{scheme}://{address}"),
+            None => format!("{scheme}://{listen}"),
+        };
         advertise::check(
             &url,
             "set --advertise-http to a URL with the address of this node",
@@ -445,6 +448,15 @@ mod tests {
                 ..ServerConfig::default()
             };
             assert_eq!(configured.advertised_http(any).unwrap(), "https://node-1:8000");
+            let without_scheme = ServerConfig {
+                advertise_http: Some("node-1:8000".to_owned()),
+                issues_certificate: true,
+                ..ServerConfig::default()
+            };
+            assert_eq!(
+                without_scheme.advertised_http(any).unwrap(),
+                "https://node-1:8000"
+            );
             assert_eq!(configured.advertised_peer(any).unwrap(), "[2001:db8::1]:7000");
         }
     }

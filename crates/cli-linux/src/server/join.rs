@@ -63,8 +63,8 @@ pub(crate) async fn run(config: &ServerConfig) -> anyhow::Result<Option<PathBuf>
         config.tls_cert.as_ref(),
         config.tls_key.as_ref(),
     )?;
-    for server in servers.split(',').map(str::trim) {
-        if !config.plaintext && !is_private(server) {
+    for server in crate::global_options::parse_urls(servers)? {
+        if !config.plaintext && regent_client::is_exposed(&regent_client::parse_server(&server)?) {
             return Err(UsageError(format!(
                 "joining through {server} would send the join token and the cluster secret over the network in plain \
                  text: use https URLs, or allow it with --plaintext"
@@ -160,40 +160,4 @@ async fn request_keyring(config: &ServerConfig, joining: &Joining) -> anyhow::Re
 async fn request_admission(client: &Client, request: &JoinMachine) -> anyhow::Result<JoinResponse> {
     let joined = client.with_timeout(JOIN_TIMEOUT).join_machine(request).await?;
     Ok(joined.node.context("the cluster has admitted no node")?.admission)
-}
-
-/// Returns whether traffic to this URL is encrypted or stays on this machine.
-fn is_private(server: &str) -> bool {
-    let Some(rest) = server.strip_prefix("http://") else {
-        return true;
-    };
-    let authority = rest.split('/').next().unwrap_or_default();
-    let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
-    let address = host.trim_start_matches('[').trim_end_matches(']');
-    address == "localhost" || address.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::is_private;
-
-    #[test]
-    fn plaintext_url_is_private_on_loopback_only() {
-        for private in [
-            "https://10.0.0.1:8000",
-            "http://127.7.0.1:8000/",
-            "http://[::1]:8000",
-            "http://localhost:80",
-        ] {
-            assert!(is_private(private), "{private}");
-        }
-        for public in [
-            "http://10.0.0.1:8000",
-            "http://node-1:8000",
-            "http://[fd00::1]:1",
-            "http://127.evil.example",
-        ] {
-            assert!(!is_private(public), "{public}");
-        }
-    }
 }

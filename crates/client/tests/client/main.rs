@@ -445,6 +445,34 @@ fn invalid_server_urls_are_rejected() {
     assert_eq!(client.servers(), ["http://127.0.0.1:8000", "http://b"]);
 }
 
+/// Regression: `node-1:8000` meant `http`, also beside a CA, so a password crossed the network in plain text.
+#[tokio::test]
+async fn client_with_a_ca_never_sends_plain_text_to_another_machine() {
+    assert_eq!(
+        Client::new(["node-1:8000"], None).unwrap().servers(),
+        ["https://node-1:8000"]
+    );
+    let trust = Trust {
+        ca: Some("ca.pem".into()),
+        identity: None,
+    };
+    // No loopback address, but a connection would stay on this machine.
+    let exposed = "HTTP://0.0.0.0:1";
+    let local = Client::with_trust(["localhost:1"], None, &trust).unwrap();
+    let timeout = std::time::Duration::from_secs(1);
+    for error in [
+        Client::with_trust(["localhost:1", exposed], None, &trust)
+            .unwrap_err()
+            .to_string(),
+        Client::with_tls([exposed], None, local.tls(), regent_client::Proxies::none())
+            .unwrap_err()
+            .to_string(),
+        local.connect(exposed, timeout).await.unwrap_err().to_string(),
+    ] {
+        assert!(error.contains("plain text"), "{error}");
+    }
+}
+
 #[test]
 fn missing_ca_file_is_an_error_for_https_only() {
     let trust = Trust {
@@ -456,5 +484,5 @@ fn missing_ca_file_is_an_error_for_https_only() {
         error.to_string().contains("cannot read /there/is/no/ca.pem"),
         "{error}"
     );
-    Client::with_trust(["http://a"], None, &trust).unwrap();
+    Client::with_trust(["http://localhost"], None, &trust).unwrap();
 }

@@ -2,7 +2,6 @@
 //!
 //! Requests use HTTPS except on loopback addresses, follow no redirects, and have limits of time and size.
 
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -126,12 +125,8 @@ pub(crate) fn refused(reason: impl Into<String>) -> ApiError {
 
 /// Parses a URL that uses HTTPS or does not leave the machine.
 pub(crate) fn secure_url(text: &str) -> std::result::Result<Url, String> {
-    let is_loopback = |host: &str| {
-        let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-        host == "localhost" || address.is_ok_and(|address| address.is_loopback())
-    };
     let is_secure = |url: &Url| match url.scheme() {
-        "http" => url.host_str().is_some_and(is_loopback),
+        "http" => regent_dial::is_on_loopback(url.as_str()),
         scheme => scheme == "https",
     };
     let url = Url::parse(text).ok().filter(is_secure);
