@@ -29,7 +29,8 @@ class DevCluster:
     @classmethod
     @contextlib.contextmanager
     def start(cls, regent, folder, *arguments):
-        command = [regent, "dev", "--http-port", "0", "--data", folder, *arguments]
+        isolation = [] if {"--isolation", "--runtime"} & set(arguments) else ["--isolation", "none"]
+        command = [regent, "dev", "--http-port", "0", "--data", folder, *isolation, *arguments]
         with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as dev:
             try:
                 assert dev.stdout.readline().startswith(b"ready "), "regent dev did not start"

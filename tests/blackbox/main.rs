@@ -22,6 +22,7 @@ mod console;
 mod custom_agents;
 mod data_directory;
 mod dev_cleanup;
+mod dev_defaults;
 mod disk;
 #[cfg(feature = "testing")]
 mod durability;

@@ -97,7 +97,7 @@ fn failure_is_explained(dev: &Dev) {
 async fn dev_prints_the_leader_last() {
     let folder = tempfile::tempdir().unwrap();
     let mut dev = regent_command();
-    dev.args(["dev", "--http-port", "0", "--data"])
+    dev.args(["dev", "--isolation", "none", "--http-port", "0", "--data"])
         .arg(folder.path().join("dev"))
         .args(timeouts::LONG.as_flattened());
     let mut dev = dev.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();

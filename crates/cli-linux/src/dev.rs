@@ -9,6 +9,7 @@
 mod children;
 mod files;
 mod ports;
+mod sandbox;
 
 use std::collections::BTreeMap;
 use std::fs::Permissions;
@@ -50,7 +51,7 @@ Ctrl-C stops the cluster and all its sessions.
 Examples:
   regent dev                         Three nodes and an agent that runs sessions as processes
   regent dev --agents 2              Two agents, to see sessions move when one is killed
-  regent dev --isolation sandbox     Isolate sessions, and allow exclusive ones
+  regent dev --isolation none        Let sessions use your files and programs
   regent dev --runtime docker        Run sessions as Docker containers
   regent dev --data ~/regent-dev     Keep the data and resume later";
 
@@ -73,9 +74,9 @@ pub(crate) struct DevArgs {
     /// Runtime for sessions: `process` or `docker`.
     #[arg(long, value_enum, default_value_t, hide_possible_values = true)]
     runtime: RuntimeKind,
-    /// Isolation of processes: `none`, or `sandbox`, which needs bubblewrap and slirp4netns.
-    #[arg(long, value_name = "MODE", value_enum, default_value_t = Isolation::None, hide_possible_values = true)]
-    isolation: Isolation,
+    /// Isolation of processes: `none`, or `sandbox`, which needs bubblewrap and slirp4netns [default: sandbox, if one works].
+    #[arg(long, value_name = "MODE", value_enum, hide_possible_values = true)]
+    isolation: Option<Isolation>,
     /// Further file or folder that sandboxes can read. Repeatable.
     #[arg(long, value_name = "PATH")]
     process_share: Vec<PathBuf>,
@@ -107,13 +108,15 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
         )
         .into());
     }
-    if args.runtime != RuntimeKind::Process && args.isolation == Isolation::Sandbox {
+    if args.runtime != RuntimeKind::Process && args.isolation == Some(Isolation::Sandbox) {
         return Err(UsageError("containers are always isolated: remove --isolation".to_owned()).into());
     }
-    if !args.process_share.is_empty() && args.isolation != Isolation::Sandbox {
-        return Err(
-            UsageError("--process-share is for sandboxes: add --isolation sandbox".to_owned()).into(),
-        );
+    let can_have_sandbox = args.runtime == RuntimeKind::Process && args.isolation != Some(Isolation::None);
+    if !args.process_share.is_empty() && !can_have_sandbox {
+        return Err(UsageError(
+            "--process-share is for sandboxes: remove it, or --isolation and --runtime".to_owned(),
+        )
+        .into());
     }
     otlp_endpoint::check_support(args.otlp_endpoint.as_ref())?;
     // Installed first, so that a signal during the start ends all processes that were started.
@@ -150,9 +153,6 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
                 for AgentProcess { id, pid, .. } in &file.agents {
                     output::note(&format!("agent {id} has pid {pid}"));
                 }
-            }
-            if args.runtime == RuntimeKind::Process && args.isolation == Isolation::None {
-                output::note("sessions run as your Unix user, without isolation (--isolation none)");
             }
             // A script may close the output after it has read the first line.
             let printed = printed.or_else(|error| output::is_closed(&error).then_some(()).ok_or(error));
@@ -208,6 +208,7 @@ async fn start(
         )?;
     }
     folder.write(&file)?;
+    let isolation = sandbox::choose(args, folder.path()).await;
 
     let servers: Vec<String> = file.nodes.iter().map(|n| n.http.clone()).collect();
     let client = Client::new(servers.clone(), Some(file.admin_token.clone()))?;
@@ -252,8 +253,8 @@ async fn start(
             secrets::write(&token_file, &token)?;
         }
         let mut command = folder.agent_command(&agent, &servers, &token_file, args, &lifeline)?;
-        if args.runtime == RuntimeKind::Process {
-            let mode = match args.isolation {
+        if let Some(isolation) = isolation {
+            let mode = match isolation {
                 Isolation::None => "none",
                 Isolation::Sandbox => "sandbox",
             };

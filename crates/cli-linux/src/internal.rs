@@ -27,7 +27,7 @@ pub(crate) enum Command {
         /// Folder of the home.
         folder: PathBuf,
     },
-    /// Start and end a sandbox, for the checks of `regent init` and `regent join`.
+    /// Start and end a sandbox, for the checks of `regent init`, `join` and `dev`.
     CheckSandbox,
     /// Print what a service lacks, for the same checks.
     CheckService(service::ServiceNeeds),

@@ -6,7 +6,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::{demo, enter, guard, probe, sandbox, saves, shim, trash};
+use crate::{demo, enter, guard, private_port, probe, sandbox, saves, shim, trash};
 
 /// Runs the program that the arguments of this process name. Returns `None` if they name none of this crate.
 ///
@@ -44,6 +44,9 @@ pub fn run_internal() -> Option<ExitCode> {
             &session.to_str()?.parse().ok()?,
             start.to_str()?.parse().ok()?,
         ),
+        ("internal", "private-port", [port, socket]) => {
+            private_port::main(port.to_str()?.parse().ok()?, Path::new(socket))
+        }
         ("internal", "demo", []) => demo::demo_main(),
         ("internal", "probe", []) => probe::main(),
         _ => return None,

@@ -59,6 +59,7 @@ mod log_reader;
 mod memory;
 mod options;
 mod parent;
+mod private_port;
 mod probe;
 mod relay;
 mod sandbox;

@@ -254,6 +254,10 @@ impl DataFolder {
         Ok(command)
     }
 
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
     pub(super) fn node_data(&self, id: u64) -> PathBuf {
         self.path.join(format!("node-{id}"))
     }

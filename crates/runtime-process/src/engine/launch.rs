@@ -212,6 +212,10 @@ impl Engine {
         let mut program = self.program(spec, home, port, sandbox.as_ref());
         if sandbox.is_none() {
             program.env.extend(self.ports_for_commands(spec, port)?);
+            let regent = self.options.regent.to_string_lossy().into_owned();
+            program
+                .env
+                .insert(crate::private_port::VARIABLE.to_owned(), regent);
         }
         if !has_memory_controller && let Some(bytes) = spec.memory_bytes {
             // Java reads limits only from a real control group. This changes only its default, so `-Xmx` still applies.

@@ -293,6 +293,7 @@ async fn program_gets_a_clean_environment_and_its_output_is_logged() {
             "REGENT_AGENT",
             "REGENT_FENCING_TOKEN",
             "REGENT_GENERATION",
+            "REGENT_PORT_GUARD",
             "REGENT_SESSION",
             "REGENT_USER",
             "SHELL",

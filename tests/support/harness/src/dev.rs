@@ -68,7 +68,8 @@ impl Dev {
         Self::start_with(&[])
     }
 
-    /// Starts `regent dev` with these additional flags. Timeouts that they do not set are [long](timeouts).
+    /// Starts `regent dev` with these additional flags. Timeouts that they do not set are [long](timeouts), and
+    /// sessions have no sandbox unless they ask for it.
     pub fn start_with(flags: &[&str]) -> Self {
         let folder = tempfile::Builder::new().prefix("regent-test-").tempdir().unwrap();
         Self::start_in(folder, flags)
@@ -89,10 +90,20 @@ impl Dev {
         // For requests that a test sends without the client.
         regent_tls::install_provider();
         let unset_timeouts = timeouts::LONG.iter().filter(|[flag, _]| !flags.contains(flag));
+        // Tests run the same whether or not a sandbox works on this machine.
+        let is_chosen = ["--isolation", "--runtime", "--process-share"]
+            .iter()
+            .any(|flag| flags.contains(flag));
+        let isolation = if is_chosen {
+            &[][..]
+        } else {
+            &["--isolation", "none"]
+        };
         let mut dev = Command::new(regent())
             .args(["dev", "--http-port", "0", "--data"])
             .arg(folder.path())
             .args(flags)
+            .args(isolation)
             .args(unset_timeouts.flatten())
             .envs(env.iter().copied())
             .stdin(Stdio::null())
