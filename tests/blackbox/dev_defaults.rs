@@ -11,6 +11,47 @@ use regent_harness::{regent_command, require_namespaces, require_programs, send,
 use rustix::process::{Signal, Uid};
 use tempfile::TempDir;
 
+use crate::hold_process::wait_for_exit;
+
+/// Regression: Ctrl-C after the tour of the README erased its snapshot.
+#[tokio::test]
+async fn directory_stays_for_a_persistent_home_with_files() {
+    let mut dev = PlainDev::without_sandbox(&[]);
+    dev.run("session create demo --name web --home notes --wait");
+    dev.shell("web", "echo hello > note.txt");
+    let data = dev.interrupt().await.expect("the directory stays");
+    assert!(
+        dev.errors().contains(&format!(" --data {data}\n")),
+        "{}",
+        dev.errors()
+    );
+
+    let resumed = PlainDev::without_sandbox(&["--data", &data]);
+    let is_running = || resumed.run("session get web -o yaml").contains("state: running");
+    until("the session", || is_running().then_some(())).await;
+    assert_eq!(resumed.shell("web", "cat note.txt"), "hello");
+}
+
+#[tokio::test]
+#[ignore = "variation"]
+async fn directory_stays_for_a_snapshot_but_not_for_other_homes() {
+    let mut dev = PlainDev::without_sandbox(&[]);
+    dev.run("session create demo --name empty --home empty --wait");
+    for session in ["temporary", "deleted"] {
+        dev.run(&format!("session create demo --name {session} --wait"));
+        dev.shell(session, "echo hello > note.txt");
+    }
+    dev.run("session delete deleted --wait");
+    assert_eq!(dev.interrupt().await, None, "{}", dev.errors());
+
+    let mut dev = PlainDev::without_sandbox(&[]);
+    dev.run("session create demo --name web --home notes --wait");
+    dev.shell("web", "echo hello > note.txt");
+    dev.run("home snapshot notes first");
+    dev.shell("web", "rm note.txt");
+    assert!(dev.interrupt().await.is_some());
+}
+
 /// Regression: all Unix users of the machine could reach the ports of sessions.
 #[tokio::test]
 #[ignore = "needs the sandbox"]
@@ -94,6 +135,25 @@ impl PlainDev {
         };
         assert_eq!(dev.variables.len(), 2, "{}", dev.errors());
         dev
+    }
+
+    fn without_sandbox(flags: &[&str]) -> Self {
+        Self::start(|command| {
+            command.args(["--isolation", "none"]).args(flags);
+        })
+    }
+
+    /// Presses Ctrl-C. Returns the temporary directory, if it has stayed.
+    async fn interrupt(&mut self) -> Option<String> {
+        send(self.process.id(), Signal::INT);
+        assert!(
+            wait_for_exit(&mut self.process).await.success(),
+            "{}",
+            self.errors()
+        );
+        let entries = std::fs::read_dir(self.folder.path()).unwrap();
+        let mut paths = entries.map(|entry| entry.unwrap().path().display().to_string());
+        paths.find(|path| path.contains("/regent-dev-"))
     }
 
     fn errors(&self) -> String {

@@ -8,6 +8,7 @@
 
 mod children;
 mod files;
+mod homes;
 mod ports;
 mod sandbox;
 
@@ -46,7 +47,8 @@ const AGENT: &str = "dev";
 const HELP: &str = "\
 Prints `ready URL` once sessions can be created, then two lines to paste into another shell, and a
 link to the web console. They lead to a follower, so they still work after you kill the leader.
-Ctrl-C stops the cluster and all its sessions.
+Ctrl-C stops the cluster and all its sessions. A temporary directory stays if it has a persistent
+home with files or snapshots.
 
 Examples:
   regent dev                         Three nodes and an agent that runs sessions as processes
@@ -121,7 +123,7 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
     otlp_endpoint::check_support(args.otlp_endpoint.as_ref())?;
     // Installed first, so that a signal during the start ends all processes that were started.
     let mut shutdown = ShutdownSignals::new()?;
-    let temporary = match &args.data {
+    let mut temporary = match &args.data {
         Some(_) => None,
         None => Some(
             tempfile::Builder::new()
@@ -159,7 +161,17 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
             if printed.is_ok() {
                 children.watch_until(&path, shutdown.received()).await;
             }
+            // The nodes must still run for the list, and the sessions must have ended for the decision.
+            let homes = match temporary {
+                Some(_) => homes::list(&file).await,
+                None => None,
+            };
             children.end(&path).await;
+            if let Some(kept) =
+                temporary.take_if(|_| homes::have_content(homes.as_deref(), &file, &folder, args.runtime))
+            {
+                output::note(&homes::how_to_resume(&kept.keep()));
+            }
             printed?;
             #[cfg(feature = "docker")]
             if args.runtime == RuntimeKind::Docker {

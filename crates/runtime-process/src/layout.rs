@@ -26,7 +26,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use regent_types::SessionName;
+use regent_types::{HomeId, SessionName};
 use serde::{Deserialize, Serialize};
 
 use regent_linux::files;
@@ -97,6 +97,18 @@ pub(crate) struct ExitRecord {
 
 /// Folders in which a start writes.
 pub(crate) const FOLDERS: [&str; 4] = ["sessions", "homes", "temporary", "locks"];
+
+/// Returns the folders that a persistent home has in the data folder of an agent, which need not run.
+pub fn persistent_homes(data: &Path, home: HomeId) -> Vec<PathBuf> {
+    let entries = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten();
+    let prefix = format!("{home}-");
+    entries(data.join("homes"))
+        .flat_map(|user| entries(user.path()))
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix))
+        .map(|entry| entry.path())
+        .filter(|path| path.is_dir())
+        .collect()
+}
 
 /// Paths in a data folder.
 #[derive(Debug, Clone)]

@@ -73,6 +73,7 @@ mod users;
 
 use engine::{Engine, LaunchedSession, NO_LISTENER, Route, unreachable};
 pub use internal::run_internal;
+pub use layout::persistent_homes;
 pub use options::{ProcessOptions, SandboxOptions, own_executable};
 pub use users::UserIds;
 
