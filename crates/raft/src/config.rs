@@ -74,6 +74,8 @@ pub struct SnapshotPolicy {
     /// Bytes of entries after which a snapshot is taken, and the log is purged up to the previous such snapshot. So an older
     /// snapshot can still replace a damaged one. The count begins at each start.
     pub every_bytes: u64,
+    /// Minimum time between two erasures of the log and the older snapshots, which contain deleted values.
+    pub erase_interval: std::time::Duration,
 }
 
 impl SnapshotPolicy {
@@ -83,6 +85,8 @@ impl SnapshotPolicy {
             every: entries,
             keep: entries.saturating_add(entries / 5),
             every_bytes: 128 << 20,
+            // Half of the promised day, so that a restart or a failed attempt does not break the promise.
+            erase_interval: std::time::Duration::from_hours(12),
         }
     }
 }

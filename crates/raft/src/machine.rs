@@ -191,6 +191,11 @@ impl StateMachine {
         Ok((machine, published))
     }
 
+    /// Returns a handle to the snapshot folder.
+    pub(crate) fn snapshots(&self) -> SnapshotStore {
+        self.snapshots.clone()
+    }
+
     /// Applies one entry. Returns a result if it completes a change set.
     async fn apply_one(&mut self, entry: Entry) -> Result<Option<Installation>, io::Error> {
         let index = entry.log_id.index;

@@ -4,10 +4,12 @@
 //! then is openraft told about it, because openraft purges the log entries that a snapshot covers.
 //!
 //! - [`format`] defines the file format, which backups also use.
+//! - [`erase`] replaces the log and the older snapshots by a new one, so that deleted values leave the disk.
 //! - [`file`] opens snapshots for sending and receives them.
 //! - [`schedule`] decides when a snapshot is taken.
 //! - [`store`] keeps the newest snapshots and selects the one to restore at startup.
 
+pub(crate) mod erase;
 mod error;
 mod file;
 pub(crate) mod format;

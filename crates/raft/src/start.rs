@@ -31,7 +31,7 @@ use crate::options::Options;
 use crate::peer_handler::{NodePeerHandler, PeerService};
 use crate::propose::{self, Proposals};
 use crate::read::{self, Reads};
-use crate::snapshot::schedule;
+use crate::snapshot::{erase, schedule};
 use crate::sockets::Port;
 use crate::time::cluster_clock::ClusterClock;
 use crate::transport::listener;
@@ -209,7 +209,8 @@ async fn start_raft(
         timeout: context.timing.replication_timeout(),
         stop: context.stop.clone(),
     };
-    let raft = Raft::new(context.node.0, Arc::new(config), network, log, machine)
+    let store = machine.snapshots();
+    let raft = Raft::new(context.node.0, Arc::new(config), network, log.clone(), machine)
         .await
         .map_err(|error| error.to_string())?;
     context
@@ -223,6 +224,16 @@ async fn start_raft(
     let tasks = &context.tasks;
     tasks.spawn(elections::run(context.clone(), raft.clone()).boxed());
     tasks.spawn(schedule::run(context.clone(), raft.clone(), snapshots.every_bytes).boxed());
+    tasks.spawn(
+        erase::run(
+            context.clone(),
+            raft.clone(),
+            log,
+            store,
+            snapshots.erase_interval,
+        )
+        .boxed(),
+    );
     if context.identity.is_bootstrap_node() && !initialized {
         bootstrap::distribute_manifest(context, &manifest).await;
         bootstrap::wait_for_connections(context).await;

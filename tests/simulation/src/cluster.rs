@@ -97,6 +97,7 @@ impl Cluster {
                 every,
                 keep: rng.random_range(0..=every),
                 every_bytes: every * 1_000,
+                ..SnapshotPolicy::default()
             },
             has_short_heartbeats: true,
             failures: Vec::new(),

@@ -26,6 +26,12 @@ pub(crate) trait Engine: Send + Sync + 'static {
     /// Removes about `at_most` records from the front, all below `below`. Returns true if there may be more.
     fn purge(&self, below: u64, at_most: usize) -> Result<bool, LogError>;
 
+    /// Copies the values and the records from `first` on into new storage, and deletes the old one with all that was ever removed.
+    /// Previous writes become durable.
+    fn rewrite(&self, _first: u64) -> Result<(), RewriteError> {
+        Ok(())
+    }
+
     /// Calls `visit` for the records in `range`, in order, until it returns `false`.
     ///
     /// Skips the last record of the log if a crash interrupted writing it.
@@ -48,6 +54,15 @@ pub(crate) trait Engine: Send + Sync + 'static {
 
     /// Returns the storage location for error messages: a folder, or "memory".
     fn place(&self) -> String;
+}
+
+/// Reason why [`Engine::rewrite`] has failed.
+#[derive(Debug)]
+pub(crate) enum RewriteError {
+    /// The old storage is unchanged and still in use, for example because the disk has no room for the copy.
+    Abandoned(LogError),
+    /// The engine must not be used again.
+    Fatal(LogError),
 }
 
 /// Receives an index and its record. Returns false to stop the scan.

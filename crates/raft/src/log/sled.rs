@@ -11,23 +11,27 @@
 //! - Batches, transactions, subscribers and `flush_async` switch a process-wide lock on first use or can
 //!   deadlock. The engine only uses plain inserts from one thread.
 //! - sled frees segments only in its background flusher, so `flush_every_ms` must be set.
-//! - Two databases in one process are not supported.
+//! - sled keeps removed values in its file until it reuses their segment. [`rewrite`] replaces the file.
+//! - Two databases in one process are not supported. Only `rewrite` has a second one for a moment, as sled's own `import` does.
 
 mod files;
 mod layout;
+mod rewrite;
 
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tracing::{debug, warn};
 
 use self::files::{call_sled, create_settings, open, remove_incomplete_files, sync_folder};
 use self::layout::{GROUP, LINKED, PART_BYTES, RecordGroup, ValueHeader, key, parse_key};
-use super::engine::{Engine, Visit, Watermark};
+use super::engine::{Engine, RewriteError, Visit, Watermark};
 use super::error::LogError;
 use super::watermark::WatermarkFile;
 use crate::folder::DataFolder;
@@ -51,11 +55,8 @@ const FLUSH_INTERVAL_MS: u64 = 500;
 /// Storage engine of the log on sled.
 pub(crate) struct SledEngine {
     folder: PathBuf,
-    database: sled::Db,
-    records: sled::Tree,
-    values: sled::Tree,
-    /// A separate handle to sled's file, used to sync and pad it.
-    file: File,
+    /// A scan that began before a rewrite ends on the former database.
+    database: ArcSwap<Database>,
     watermark_file: WatermarkFile,
     watermark: Option<Watermark>,
     /// Estimated bytes written since the last sync; see [`MAX_UNSYNCED_BYTES`]. Only the writer thread
@@ -67,24 +68,29 @@ pub(crate) struct SledEngine {
     _lock: DataFolder,
 }
 
-impl SledEngine {
-    /// Locks the data folder and opens or creates the database and the watermark. The lock is held until the
-    /// engine is dropped.
-    pub(crate) fn open(data: &Path) -> Result<Self, LogError> {
-        let lock = DataFolder::open(data)?;
-        let folder = data.join("log");
-        let (watermark_file, watermark) = WatermarkFile::open(&data.join("log.mark"))?;
-        remove_incomplete_files(&folder)?;
-        create_settings(&folder)?;
+/// An open database of sled.
+struct Database {
+    sled: sled::Db,
+    records: sled::Tree,
+    values: sled::Tree,
+    /// A separate handle to sled's file, used to sync and pad it.
+    file: File,
+}
+
+impl Database {
+    /// Opens or creates the database in a folder. Without an interval, it writes only when it is called.
+    fn open(folder: &Path, flush_interval_ms: Option<u64>) -> Result<Self, LogError> {
+        remove_incomplete_files(folder)?;
+        create_settings(folder)?;
         let config = sled::Config::new()
-            .path(&folder)
+            .path(folder)
             .mode(sled::Mode::HighThroughput)
             .cache_capacity(CACHE_BYTES)
-            .flush_every_ms(Some(FLUSH_INTERVAL_MS))
+            .flush_every_ms(flush_interval_ms)
             .use_compression(false);
-        let database = call_sled(&folder, || open(&config))?;
-        let records = call_sled(&folder, || database.open_tree("records"))?;
-        let values = call_sled(&folder, || database.open_tree("values"))?;
+        let sled = call_sled(folder, || open(&config))?;
+        let records = call_sled(folder, || sled.open_tree("records"))?;
+        let values = call_sled(folder, || sled.open_tree("values"))?;
         let path = folder.join("db");
         let file = File::options().append(true).open(&path);
         let file = file.map_err(|source| LogError::File {
@@ -92,22 +98,40 @@ impl SledEngine {
             what: "cannot open the database file for syncing",
             source,
         })?;
-        // The directory entries of new files must also survive a power loss.
-        for dir in [&folder, &data.to_owned()] {
-            sync_folder(dir)?;
-        }
+        sync_folder(folder)?;
         Ok(Self {
-            folder,
-            database,
+            sled,
             records,
             values,
             file,
+        })
+    }
+}
+
+impl SledEngine {
+    /// Locks the data folder and opens or creates the database and the watermark. The lock is held until the
+    /// engine is dropped.
+    pub(crate) fn open(data: &Path) -> Result<Self, LogError> {
+        let lock = DataFolder::open(data)?;
+        let folder = data.join("log");
+        let (watermark_file, watermark) = WatermarkFile::open(&data.join("log.mark"))?;
+        rewrite::finish(&folder)?;
+        let database = Database::open(&folder, Some(FLUSH_INTERVAL_MS))?;
+        // The directory entries of new files must also survive a power loss.
+        sync_folder(data)?;
+        Ok(Self {
+            folder,
+            database: ArcSwap::from_pointee(database),
             watermark_file,
             watermark,
             unsynced: AtomicUsize::new(0),
             end: Mutex::new(None),
             _lock: lock,
         })
+    }
+
+    fn database(&self) -> Arc<Database> {
+        self.database.load_full()
     }
 
     /// Calls sled and converts its errors.
@@ -151,12 +175,12 @@ impl SledEngine {
     }
 
     fn store(&self, key: &[u8], value: &[u8]) -> Result<(), LogError> {
-        self.sled(|| self.records.insert(key, value))?;
+        self.sled(|| self.database().records.insert(key, value))?;
         self.count_unsynced(value.len())
     }
 
     fn remove_key(&self, key: &[u8]) -> Result<(), LogError> {
-        self.sled(|| self.records.remove(key))?;
+        self.sled(|| self.database().records.remove(key))?;
         self.count_unsynced(0)
     }
 
@@ -172,14 +196,14 @@ impl SledEngine {
     }
 
     fn sync_data(&self) -> Result<(), LogError> {
-        self.sled(|| self.database.flush())?;
+        self.sled(|| self.database().sled.flush())?;
         if let Err(error) = self.pad_segment() {
             debug!(%error, "failed to pad the raft log; syncing without padding");
         }
-        self.file.sync_data().map_err(|source| {
+        self.database().file.sync_data().map_err(|source| {
             // Leak the database so that it is never closed. Closing would sync again, which is not allowed
             // after a failed sync, and sled panics if that sync fails.
-            std::mem::forget(self.database.clone());
+            std::mem::forget(self.database());
             LogError::File {
                 path: self.folder.join("db"),
                 what: "cannot sync the database",
@@ -193,7 +217,8 @@ impl SledEngine {
     /// Fills the last segment with zeros, as sled does at startup. Later syncs then overwrite blocks, and need
     /// no commit of the file system's journal. The handle only appends, so it cannot overwrite sled's data.
     fn pad_segment(&self) -> io::Result<()> {
-        let mut file = &self.file;
+        let database = self.database();
+        let mut file = &database.file;
         let length = file.seek(SeekFrom::End(0))?;
         let missing = length.next_multiple_of(SEGMENT_BYTES) - length;
         let missing = usize::try_from(missing).expect("a segment fits into memory");
@@ -220,7 +245,8 @@ impl SledEngine {
     /// Returns the last key and value that start at or before `index`.
     fn at_or_before(&self, index: u64) -> Result<Option<(sled::IVec, sled::IVec)>, LogError> {
         self.sled(|| {
-            self.records
+            self.database()
+                .records
                 .range(..=key(index, u16::MAX))
                 .next_back()
                 .transpose()
@@ -335,7 +361,8 @@ impl Engine for SledEngine {
         // Iterate over keys instead of records, because a crash during an earlier purge may have left an
         // incomplete record.
         let mut removed = 0;
-        let mut items = self.records.range(..key(below, 0)).take(at_most);
+        let database = self.database();
+        let mut items = database.records.range(..key(below, 0)).take(at_most);
         while let Some((found, value)) = self.sled(|| items.next().transpose())? {
             let (first, part) = self.parse_key(&found)?;
             if part == 0
@@ -356,6 +383,10 @@ impl Engine for SledEngine {
         Ok(removed == at_most)
     }
 
+    fn rewrite(&self, first: u64) -> Result<(), RewriteError> {
+        self.replace_database(first)
+    }
+
     fn scan(&self, range: Range<u64>, visit: &mut Visit<'_>) -> Result<(), LogError> {
         if range.is_empty() {
             return Ok(());
@@ -373,7 +404,8 @@ impl Engine for SledEngine {
         let mut before: Option<(u64, u32)> = None;
         // Index, next part and part count of the record being assembled.
         let mut assembling: Option<(u64, u16, u16)> = None;
-        let mut items = self.records.range(start..key(range.end, 0));
+        let database = self.database();
+        let mut items = database.records.range(start..key(range.end, 0));
         while let Some((found, value)) = self.sled(|| items.next().transpose())? {
             let (index, part) = self.parse_key(&found)?;
             let (parts, bytes) = match assembling {
@@ -431,7 +463,7 @@ impl Engine for SledEngine {
         if let Some((index, next, parts)) = assembling {
             // The record is incomplete and the last in the range. If it is also the last in the log, a crash
             // interrupted its write. It was never synced; otherwise the watermark check would fail.
-            let mut behind = self.records.range(key(range.end, 0)..);
+            let mut behind = database.records.range(key(range.end, 0)..);
             if self.sled(|| behind.next().transpose())?.is_some() {
                 return Err(self.damaged(format!(
                     "part {next} of {parts} of the record at index {index} is missing"
@@ -446,12 +478,12 @@ impl Engine for SledEngine {
     }
 
     fn put(&self, name: &str, value: &[u8]) -> Result<(), LogError> {
-        self.sled(|| self.values.insert(name, value))?;
+        self.sled(|| self.database().values.insert(name, value))?;
         self.count_unsynced(value.len())
     }
 
     fn get(&self, name: &str) -> Result<Option<Vec<u8>>, LogError> {
-        let found = self.sled(|| self.values.get(name))?;
+        let found = self.sled(|| self.database().values.get(name))?;
         Ok(found.map(|value| value.to_vec()))
     }
 

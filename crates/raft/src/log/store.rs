@@ -200,6 +200,11 @@ impl Log {
             .await
     }
 
+    /// Removes the bytes of purged and truncated entries from the disk. Other writes wait until the remaining entries are copied.
+    pub(crate) async fn rewrite(&self) -> Result<(), LogError> {
+        self.write_durably(WriteRequest::Rewrite).await
+    }
+
     /// Queues a write and waits until it is durable.
     async fn write_durably(
         &self,

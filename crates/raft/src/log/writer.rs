@@ -15,7 +15,7 @@ use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tracing::{error, info};
 
-use super::engine::Watermark;
+use super::engine::{RewriteError, Watermark};
 use super::error::LogError;
 use super::memory::MemoryDisk;
 use super::record;
@@ -54,6 +54,8 @@ pub(super) enum WriteRequest {
     },
     /// Removes the entries up to and including this one. No caller waits for it.
     Purge(LogId),
+    /// Replaces the storage by one without the removed entries.
+    Rewrite(ResultSender),
     /// Stores a metadata value. `name` includes the prefix.
     Metadata {
         name: String,
@@ -184,6 +186,13 @@ fn write_batch(core: &LogCore, state: &mut EngineState, batch: Vec<WriteRequest>
     let mut outcome = core.check();
     let mut appends = AppendBatch::default();
     for request in batch {
+        if let WriteRequest::Rewrite(result) = request {
+            outcome = outcome.and_then(|()| appends.store(core));
+            if outcome.is_ok() {
+                outcome = rewrite(core, state, result);
+            }
+            continue;
+        }
         let is_awaited = request.is_awaited();
         if outcome.is_ok() {
             outcome = write_one(core, state, &mut appends, &request);
@@ -312,7 +321,7 @@ fn write_one(
     // All other writes must follow the entries appended before them.
     appends.store(core)?;
     match request {
-        WriteRequest::Append { .. } => Ok(()),
+        WriteRequest::Append { .. } | WriteRequest::Rewrite(_) => Ok(()),
         WriteRequest::Vote { vote, .. } => {
             if faults::seeded(Fault::VoteNotPersisted) {
                 return Ok(());
@@ -344,6 +353,19 @@ fn write_one(
     }
 }
 
+/// Rewrites the storage and notifies the caller. Fails only if the log must stop.
+fn rewrite(core: &LogCore, state: &EngineState, result: ResultSender) -> Result<(), LogError> {
+    let first = state.purged.map_or(0, |purged| purged.index + 1);
+    let rewritten = match core.engine.rewrite(first) {
+        Ok(()) => Ok(()),
+        Err(RewriteError::Abandoned(cause)) => Err(cause),
+        Err(RewriteError::Fatal(cause)) => return Err(cause),
+    };
+    // The caller may have stopped waiting.
+    let _ = result.send(rewritten);
+    Ok(())
+}
+
 /// Removes some purged records. Returns true if there may be more.
 fn purge_step(core: &LogCore, below: u64) -> bool {
     if core.check().is_err() {
@@ -367,16 +389,17 @@ impl WriteRequest {
     fn is_awaited(&self) -> bool {
         match self {
             Self::Append { .. } | Self::Vote { .. } | Self::Truncate { .. } | Self::Metadata { .. } => true,
-            Self::Purge(_) => false,
+            Self::Purge(_) | Self::Rewrite(_) => false,
         }
     }
 
     fn into_completion(self) -> Option<Completion> {
         match self {
             Self::Append { flushed, permit, .. } => Some(Completion::Flushed(flushed, permit)),
-            Self::Vote { result, .. } | Self::Truncate { result, .. } | Self::Metadata { result, .. } => {
-                Some(Completion::Result(result))
-            }
+            Self::Vote { result, .. }
+            | Self::Truncate { result, .. }
+            | Self::Metadata { result, .. }
+            | Self::Rewrite(result) => Some(Completion::Result(result)),
             Self::Purge(_) => None,
         }
     }

@@ -106,7 +106,7 @@ fn is_worthwhile(context: &NodeContext, raft: &Raft) -> bool {
 
 /// Takes a snapshot and waits until it is complete. openraft ignores requests while it handles another one, so the request
 /// is repeated.
-async fn take(context: &NodeContext, raft: &Raft) {
+pub(super) async fn take(context: &NodeContext, raft: &Raft) {
     let before = snapshot_index(raft);
     // All later entries may belong to an incomplete change set.
     if context
@@ -135,7 +135,7 @@ async fn take(context: &NodeContext, raft: &Raft) {
     context.published.request_snapshot(false);
 }
 
-fn snapshot_index(raft: &Raft) -> u64 {
+pub(super) fn snapshot_index(raft: &Raft) -> u64 {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     metrics.snapshot.as_ref().map_or(0, |last| last.index)

@@ -20,7 +20,7 @@ use crate::offload::Offload;
 const KEPT_SNAPSHOTS: usize = 2;
 /// File extension of complete snapshots.
 const SNAPSHOT_EXTENSION: &str = "snapshot";
-/// File extension of damaged snapshots, which are kept for analysis.
+/// File extension of damaged snapshots, which are kept for analysis until the next erasure.
 const DAMAGED_EXTENSION: &str = "damaged";
 /// Handle to the snapshot folder. Clones share it. All methods block.
 #[derive(Clone, Debug)]
@@ -203,6 +203,28 @@ impl SnapshotStore {
             fs::remove_file(old).map_err(failed(old, "cannot remove an old snapshot"))?;
         }
         Ok(file)
+    }
+
+    /// Deletes the snapshots that end before the entry `index`, and the damaged ones. Never deletes the newest one.
+    pub(crate) fn remove_before(&self, index: u64) -> Result<(), SnapshotError> {
+        let current = self.current();
+        let first_kept = self.0.folder.join(format!("{:020}", index.saturating_add(1)));
+        let mut outdated = self.list(SNAPSHOT_EXTENSION)?;
+        outdated.retain(|path| *path < first_kept);
+        // openraft reports a snapshot of the leader before it is installed.
+        if current
+            .as_ref()
+            .is_none_or(|(_, file)| file.path() < first_kept.as_path())
+        {
+            let missing = std::io::ErrorKind::NotFound.into();
+            return Err(failed(&self.0.folder, "the newest snapshot is not complete yet")(
+                missing,
+            ));
+        }
+        for path in outdated.into_iter().chain(self.list(DAMAGED_EXTENSION)?) {
+            fs::remove_file(&path).map_err(failed(&path, "cannot remove an old snapshot"))?;
+        }
+        self.sync_folder()
     }
 
     fn sync_folder(&self) -> Result<(), SnapshotError> {

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only in test functions")]
 
+mod erasure;
 mod identity;
 mod layers;
 mod leader_failure;

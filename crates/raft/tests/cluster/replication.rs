@@ -134,12 +134,13 @@ async fn stopping_leader_transfers_leadership_and_rejoins() -> Test {
 /// Regression: unanswered replication requests kept the data folder of a stopped leader locked.
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_follower_does_not_keep_the_leaders_log_open() -> Test {
+    let _alone = crate::support::ONE_SLED.lock().await;
     let mut cluster = Cluster::plan().await;
     let on_disk = |options| Options {
         storage: Storage::Disk,
         ..options
     };
-    // Only one node per process can use sled. The first node initializes the cluster, and so leads it.
+    // The first node initializes the cluster, and so leads it.
     let leader = 1;
     let node = start(on_disk(cluster.options(leader))).await?;
     cluster.nodes.insert(leader, node);

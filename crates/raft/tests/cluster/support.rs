@@ -28,6 +28,9 @@ pub(crate) type Test = anyhow::Result<()>;
 /// Timeout for conditions. Far longer than necessary, so that only a bug exceeds it.
 pub(crate) const CONDITION_TIMEOUT: Duration = Duration::from_secs(90);
 
+/// Only one node per process can use sled.
+pub(crate) static ONE_SLED: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
 pub(crate) fn soon() -> Instant {
     Instant::now() + CONDITION_TIMEOUT
 }
@@ -134,10 +137,12 @@ impl Cluster {
         cluster
     }
 
-    /// Does the same as [`Cluster::start`] for a planned cluster.
+    /// Does the same as [`Cluster::start`] for a planned cluster, some of whose nodes may run already.
     pub(crate) async fn launch(&mut self) {
         for id in 1..=3 {
-            self.start_node(id).await;
+            if !self.nodes.contains_key(&id) {
+                self.start_node(id).await;
+            }
         }
         let leader = self.leader().await;
         let init = InitCluster {

@@ -39,6 +39,80 @@ async fn incomplete_sled_file_is_removed() {
     assert!(!unfinished.exists());
 }
 
+fn contains(file: &Path, wanted: &[u8]) -> bool {
+    std::fs::read(file)
+        .unwrap()
+        .windows(wanted.len())
+        .any(|bytes| bytes == wanted)
+}
+
+/// Regression: a deleted secret stayed in sled's file after its entry was purged.
+#[tokio::test]
+async fn rewrite_erases_purged_records_and_keeps_the_others() {
+    let _alone = ONE_SLED.lock().await;
+    let data = tempfile::tempdir().unwrap();
+    let file = data.path().join("log/db");
+    let mut engine = SledEngine::open(data.path()).unwrap();
+    engine.put("vote", b"kept").unwrap();
+    let large = vec![7; 30 * PART_BYTES];
+    for first in (0..20).step_by(4) {
+        // The first three share a value.
+        let batch = [
+            b"hunter2".to_vec(),
+            b"second".to_vec(),
+            b"third".to_vec(),
+            large.clone(),
+        ];
+        engine.append(first, &batch).unwrap();
+        engine.purge(first + 1, usize::MAX).unwrap();
+        engine.sync(&Watermark::default()).unwrap();
+        assert!(contains(&file, b"hunter2"));
+        engine.rewrite(first + 1).unwrap();
+        assert!(!contains(&file, b"hunter2"));
+        assert_eq!(records(&engine).unwrap(), batch[1..]);
+        if first % 8 == 0 {
+            drop(engine);
+            engine = SledEngine::open(data.path()).unwrap();
+        }
+        assert_eq!(records(&engine).unwrap(), batch[1..]);
+        assert_eq!(engine.get("vote").unwrap().unwrap(), b"kept");
+    }
+}
+
+#[tokio::test]
+async fn interrupted_rewrite_is_dropped_or_completed() {
+    let _alone = ONE_SLED.lock().await;
+    let with_record = |record: &[u8]| {
+        let data = tempfile::tempdir().unwrap();
+        let engine = SledEngine::open(data.path()).unwrap();
+        engine.append(0, &[record.to_vec()]).unwrap();
+        engine.sync(&Watermark::default()).unwrap();
+        data
+    };
+    let copy = with_record(b"new");
+    let data = with_record(b"old");
+    std::fs::create_dir(data.path().join("log/copy")).unwrap();
+    for (place, expected) in [("log/copy/db", b"old"), ("log/db.new", b"new")] {
+        std::fs::copy(copy.path().join("log/db"), data.path().join(place)).unwrap();
+        let engine = SledEngine::open(data.path()).unwrap();
+        assert_eq!(records(&engine).unwrap(), [expected]);
+        assert!(!data.path().join(place).exists());
+    }
+}
+
+#[tokio::test]
+async fn log_goes_on_after_a_failed_rewrite() {
+    let _alone = ONE_SLED.lock().await;
+    let data = tempfile::tempdir().unwrap();
+    let mut log = Log::on_disk(data.path()).unwrap();
+    append(&mut log, [entry(1, 0, 10)]).await.unwrap();
+    std::fs::write(data.path().join("log/copy"), "no folder").unwrap();
+    log.rewrite().await.unwrap_err();
+    append(&mut log, [entry(1, 1, 10)]).await.unwrap();
+    assert_eq!(indexes(&mut log).await, [0, 1]);
+    close(log).await;
+}
+
 fn records(engine: &SledEngine) -> Result<Vec<Vec<u8>>, LogError> {
     let mut found = Vec::new();
     engine.scan(0..u64::MAX, &mut |_, record| {
@@ -60,7 +134,7 @@ async fn outdated_record_is_detected() {
         let engine = SledEngine::open(data.path()).unwrap();
         let appended: Vec<Vec<u8>> = (0..6).map(|index| record(index, 1)).collect();
         engine.append(0, &appended).unwrap();
-        let old = engine.records.range(key(3, 0)..key(4, 0));
+        let old = engine.database().records.range(key(3, 0)..key(4, 0));
         let old: Vec<_> = old.map(Result::unwrap).collect();
         for index in (3..6).rev() {
             engine.remove(index).unwrap();
@@ -79,7 +153,7 @@ async fn outdated_record_is_detected() {
         engine.append(6, &[record(6, 2)]).unwrap();
         assert_eq!(records(&engine).unwrap().len(), 7);
         for (key, value) in old {
-            engine.records.insert(key, value).unwrap();
+            engine.database().records.insert(key, value).unwrap();
         }
         let refused = records(&engine).unwrap_err().to_string();
         assert!(
@@ -100,7 +174,7 @@ async fn incomplete_last_record_is_ignored() {
     close(log).await;
     let engine = SledEngine::open(data.path()).unwrap();
     for (part, value) in (0..3).zip([&[5_u8, 0, 1, 2, 3][..], &[9; 100], &[9; 100]]) {
-        engine.records.insert(key(3, part), value).unwrap();
+        engine.database().records.insert(key(3, part), value).unwrap();
     }
     drop(engine);
     let mut log = Log::on_disk(data.path()).unwrap();
