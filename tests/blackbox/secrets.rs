@@ -42,6 +42,15 @@ async fn value_is_in_no_response_log_or_bundle() {
     let inside = dev.cli_output(&["session", "exec", "s", "--", "sh", "-c", "echo $OWN $SHARED"]);
     assert_eq!(inside.trim_end(), format!("{VALUE} {VALUE}"));
 
+    // Regression: the records of the session kept the values on the disk of its agent.
+    let mut grep = Command::new("grep");
+    let found = grep
+        .args(["-rl", VALUE])
+        .arg(dev.path().join("agent-dev"))
+        .output()
+        .unwrap();
+    assert_eq!(found.status.code(), Some(1), "{found:?}");
+
     let paths =
         "secrets secrets?scope=templates templates sessions sessions/s sessions/s/timeline commands agents";
     for path in paths.split(' ') {

@@ -64,6 +64,18 @@ impl LaunchRecord {
             None => HibernateMode::Pause,
         })
     }
+
+    /// Removes the values from secrets and users after the start, unless a wake starts the program from this record. Returns whether it had any.
+    pub(crate) fn forget_secrets(&mut self) -> bool {
+        if self.hibernate_mode() == HibernateMode::Restart {
+            return false;
+        }
+        for name in &self.spec.literal_variables {
+            self.spec.env.remove(name);
+            self.program.env.remove(name);
+        }
+        !self.spec.literal_variables.is_empty()
+    }
 }
 
 /// Content of `process.json`: processes that the shim started.
@@ -249,16 +261,22 @@ impl SessionFolder {
     }
 
     /// Writes the process record. It needs no sync, because its pids mean nothing after a power failure.
+    ///
+    /// Secrets then stay only in the memory of the session, so that a deleted one is not on this disk for as long as the session is.
     pub(crate) fn record(&self, running: &ProcessRecord) -> io::Result<()> {
+        let mut running = running.clone();
+        if running.launch.forget_secrets() {
+            files::write_json(&self.launch_file(), &running.launch)?;
+        }
         let temporary = self.path.join(".process.json");
-        // It contains the secrets of the session.
+        // It contains the variables of the session.
         let mut file = OpenOptions::new()
             .write(true)
             .create(true)
             .truncate(true)
             .mode(0o600)
             .open(&temporary)?;
-        file.write_all(&serde_json::to_vec(running)?)?;
+        file.write_all(&serde_json::to_vec(&running)?)?;
         fs::rename(temporary, self.process_file())
     }
 
