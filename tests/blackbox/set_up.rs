@@ -18,6 +18,30 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
+/// Regression: the copy kept the id of its original's store, and so got no saves.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
+async fn cloned_machine_joins_with_a_new_store() {
+    let mut machines = Machines::init().await;
+    let original = machines.store_id(0).await;
+    let is_recorded = || {
+        let status: Value = serde_json::from_str(&machines.as_root(0, "cluster status -o json")).unwrap();
+        !status["homeStores"][0].is_null()
+    };
+    until("the record of the store", || is_recorded().then_some(())).await;
+    let mut copy = Command::new("cp");
+    stdout_of(&run(copy
+        .args(["-a", "m0", "m1"])
+        .current_dir(machines.cluster.file(""))));
+    stdout_of(&run(&mut machines.command("leave --force --dir m1")));
+
+    let token = machines.as_root(0, "cluster add");
+    stdout_of(&machines.join(1, &token));
+    machines.start(1);
+    assert_ne!(machines.store_id(1).await, original);
+    assert_eq!(machines.store_id(0).await, original);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn machine_joins_survives_a_rotation_and_leaves() {
     let mut machines = Machines::init().await;
@@ -270,6 +294,11 @@ impl Machines {
             found.eq(names.iter().map(|name| json!([name, true, true])))
         })
         .await;
+    }
+
+    async fn store_id(&self, machine: usize) -> String {
+        let file = self.cluster.file(&format!("m{machine}/homes/regent-store-id"));
+        until("the id of the store", || fs::read_to_string(&file).ok()).await
     }
 
     fn client_with_secret_of(&self, token: &str) -> Client {

@@ -53,6 +53,7 @@ pub use options::{
 };
 pub use server::{Error, Server};
 pub use session_domain::SessionDomain;
+pub use stores::ID_FILE as STORE_ID_FILE;
 pub use trusted_proxies::TrustedProxies;
 
 #[cfg(feature = "testing")]

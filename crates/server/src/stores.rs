@@ -36,12 +36,14 @@ use tokio::time::Instant;
 
 use crate::ids;
 
-/// File with the id of the store.
-const ID_FILE: &str = "regent-store-id";
+/// File with the id of a store, in its root.
+pub const ID_FILE: &str = "regent-store-id";
 /// File with which an operator confirms that an empty folder replaces a lost store.
 const NEW_DISK_FILE: &str = "new-disk";
 /// File with which a store that has failed shows that it takes writes again.
 const PROBE_FILE: &str = "regent-store-probe";
+/// Folder in which the members that have the same id of a store leave their marks.
+const MARKS_FOLDER: &str = "regent-store-members";
 /// Number of files whose hashes are remembered as checked. Helpers read a pack in several parts.
 const MAX_VERIFIED: usize = 64;
 /// Number of files from which one list of a repository is faster than a request for each.
@@ -219,6 +221,23 @@ impl HomeStore {
     /// Returns true if an operator has confirmed that the folder is on a new disk. Uses up that confirmation.
     pub(crate) async fn take_confirmation(&self) -> bool {
         self.objects.delete(&NEW_DISK_FILE.into()).await.is_ok()
+    }
+
+    /// Leaves the mark of a member. Others see it if they share this folder, but not in a copy of it.
+    pub(crate) async fn mark(&self, member: &str) {
+        if self.lacks_mark(member).await {
+            // The next check repeats it, and reports a store that fails.
+            let _ = self
+                .objects
+                .put(&Path::from_iter([MARKS_FOLDER, member]), "".into())
+                .await;
+        }
+    }
+
+    /// Returns true if the store certainly has no mark of this member.
+    pub(crate) async fn lacks_mark(&self, member: &str) -> bool {
+        let found = self.objects.head(&Path::from_iter([MARKS_FOLDER, member])).await;
+        matches!(found, Err(object_store::Error::NotFound { .. }))
     }
 
     /// Gives the store a new id, so the cluster notices that the repositories of an earlier one are lost.

@@ -5,7 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::JoinResponse;
-use crate::{AgentId, NodeId, Time};
+use crate::{AgentId, NodeId, StoreId, Time};
 
 /// Body of `POST /cluster/machines` and of its check. It contains tokens: do not log it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +54,9 @@ pub struct JoinCheck {
     pub members: Vec<String>,
     /// Ports of the new node to which it cannot connect, each with the error.
     pub unreachable: Vec<String>,
+    /// Ids of the stores of the members that it reaches. A new machine with one of them is a copy.
+    #[serde(default)]
+    pub stores: Vec<StoreId>,
 }
 
 /// Response to `POST /cluster/machines`. For a node, it contains the keys of the cluster: do not log it.

@@ -202,6 +202,22 @@ async fn read_only_store() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root: tests/suites/run.sh problems"]
+async fn copied_store() {
+    let mut dev = Dev::start_with(&["--nodes", "2"]);
+    on_host(&dev, "mkdir copy && cp home-store/regent-store-id copy");
+    let shared = dev.file.nodes[1].command.clone();
+    for word in &mut dev.file.nodes[1].command {
+        *word = word.replace("/home-store", "/copy");
+    }
+    restart(&mut dev, 1, "", "");
+    named(&dev.client(), "store_copied", "/copy").await;
+    dev.file.nodes[1].command = shared;
+    restart(&mut dev, 1, "", "");
+    healthy(&dev.client()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root: tests/suites/run.sh problems"]
 async fn foreign_repository() {
     let mut dev = single().await;
     on_host(&dev, "mkdir home-store/15-20-31-29873d11259a8d9d");

@@ -180,7 +180,7 @@ async fn join(args: &JoinArgs, token: &JoinToken, layout: &Layout, plan: &Plan) 
         MachineRole::Node => Some(args.machine.addresses(first_member)?),
         MachineRole::Agent => None,
     };
-    let former_agent = args.machine.agent().and_then(|_| layout.agent_token());
+    let mut former_agent = args.machine.agent().and_then(|_| layout.agent_token());
     let mut machine = JoinMachine {
         name: Some(args.machine.name()?),
         node: addresses.as_ref().map(|addresses| JoiningNode {
@@ -198,7 +198,19 @@ async fn join(args: &JoinArgs, token: &JoinToken, layout: &Layout, plan: &Plan) 
         MachineRole::Node => Proxies::none(),
         MachineRole::Agent => service::proxies_of_agent(layout),
     };
-    let cluster = check_cluster(token, proxies, &mut machine, former_agent.as_deref(), &mut checks).await;
+    let found = VerifiedCluster::find(token, proxies).await;
+    let found = found.map_err(|error| explain_own_address(token).unwrap_or(error));
+    let is_copy = match &found {
+        Ok(cluster) => has_store_of_a_member(cluster, token, &machine, layout).await,
+        Err(_) => false,
+    };
+    if is_copy {
+        // That token is the original's.
+        former_agent = None;
+    }
+    let cluster =
+        async { check_cluster(found?, token, &mut machine, former_agent.as_deref(), &mut checks).await }
+            .await;
     if let Err(error) = &cluster {
         checks.fail(format!("{error:#}"));
     }
@@ -213,6 +225,15 @@ async fn join(args: &JoinArgs, token: &JoinToken, layout: &Layout, plan: &Plan) 
              cluster, or is newer than a restored backup. They may have changes that no save has",
         )?;
         layout.set_agent_aside()?;
+    }
+    if is_copy {
+        output::note(
+            "this machine is a copy of a member, so it joins with a new store and without its homes",
+        );
+        // The store goes last, because a repeated command recognises the copy by it.
+        layout.delete_agent_token()?;
+        layout.set_agent_aside()?;
+        layout.store.set_aside()?;
     }
     plan.store(layout)?;
     let joined = cluster
@@ -248,16 +269,32 @@ async fn join(args: &JoinArgs, token: &JoinToken, layout: &Layout, plan: &Plan) 
     Ok(())
 }
 
-/// Verifies the cluster, and checks this machine with each member that runs. Keeps the former agent if the cluster knows it.
-async fn check_cluster(
+/// Returns whether a running member has the store of this machine. The store of a dead one stays, because it may have the only saves.
+async fn has_store_of_a_member(
+    cluster: &VerifiedCluster,
     token: &JoinToken,
-    proxies: Proxies,
+    machine: &JoinMachine,
+    layout: &Layout,
+) -> bool {
+    let (Ok(own), Ok(client)) = (
+        layout.store.read(regent_server::STORE_ID_FILE),
+        cluster.client(&token.urls),
+    ) else {
+        return false;
+    };
+    // `check_cluster` repeats the request, and reports its failure.
+    let checked = client.check_machine(machine).await;
+    checked.is_ok_and(|checked| checked.stores.iter().any(|id| id.as_str() == own.trim()))
+}
+
+/// Checks this machine with each member that runs. Keeps the former agent if the cluster knows it.
+async fn check_cluster(
+    cluster: VerifiedCluster,
+    token: &JoinToken,
     machine: &mut JoinMachine,
     former_agent: Option<&str>,
     checks: &mut Checks,
 ) -> anyhow::Result<VerifiedCluster> {
-    let found = VerifiedCluster::find(token, proxies).await;
-    let cluster = found.map_err(|error| explain_own_address(token).unwrap_or(error))?;
     let client = cluster.client(&token.urls)?;
     if let Some(former) = former_agent
         && is_valid(&client, former).await?

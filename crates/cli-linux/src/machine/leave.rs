@@ -41,7 +41,7 @@ pub(crate) struct LeaveArgs {
     /// Only stop the sessions and services, and set the node aside, without asking the cluster.
     ///
     /// For a machine that was replaced, and before a restore. To a running cluster, the machine is then dead. Its homes and its
-    /// store stay in place for the next `regent join` or `regent init --restore`.
+    /// store stay in place for the next `regent join` or `regent init --restore`. On a copy of a running member, `join` sets them aside.
     #[arg(long, conflicts_with = "deadline")]
     force: bool,
     /// Directory that `regent init` or `regent join` was given. With --force, stop the services first.

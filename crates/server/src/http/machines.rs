@@ -52,20 +52,21 @@ pub(super) async fn check(
             }
         }
     }
-    let reachable = app
-        .node()
-        .status()
-        .members
-        .into_iter()
-        .filter(|member| member.reachable);
+    let mut reachable = app.node().status().members;
+    reachable.retain(|member| member.reachable);
+    let view = app.node().view();
+    let stores = reachable
+        .iter()
+        .filter_map(|member| view.state.member(&member.id)?.store.as_ref());
     let body = api::JoinCheck {
         version: node_info::version(),
         time: wall_now(),
         peer: app.options().advertise_peer.clone(),
-        members: reachable.map(|member| member.http).collect(),
+        members: reachable.iter().map(|member| member.http.clone()).collect(),
+        stores: stores.map(|store| store.id.clone()).collect(),
         unreachable,
     };
-    Ok(response::json(StatusCode::OK, app.node().view().revision, &body))
+    Ok(response::json(StatusCode::OK, view.revision, &body))
 }
 
 /// Add a machine

@@ -134,6 +134,8 @@ codes! {
         "mount or repair the disk of the store, or the access to its bucket";
     StoreFull, "store_full", "node", Error, NONE,
         "enlarge the disk of the store, or free space on it; `regent home delete` deletes snapshots and erases homes in the trash";
+    StoreCopied, "store_copied", "node", Error, RESTART,
+        "on the copy, run `regent leave --force` and join again; or give its node an empty folder as `--home-store`";
     ManifestsOutdated, "manifests_outdated", "node", Error, RESTART,
         "repair the store, so that the node can read and write its folder `manifests`";
     UnknownRepositories, "unknown_repositories", "node", Error, RESTART,

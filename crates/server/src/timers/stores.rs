@@ -95,6 +95,7 @@ impl Watch<'_> {
             Some(store) => Some(self.describe(store, recorded(node.id())).await),
             None => None,
         };
+        let own_id = own.as_ref().map(|own| own.id.clone());
         if own.as_ref() != recorded(node.id()) {
             let needs_key = view.state.recovery_key().is_none();
             self.propose(Operation::SetStore {
@@ -103,6 +104,20 @@ impl Watch<'_> {
                 new_key: needs_key.then(encryption::new_key),
             })
             .await;
+        }
+        if let Some((store, own)) = store.zip(own_id) {
+            let reachable: Vec<_> = status
+                .members
+                .iter()
+                .filter(|member| member.reachable)
+                .map(|member| member.id)
+                .collect();
+            let copy = timeout(
+                CHECK_TIMEOUT,
+                self.find_copy(store, &own, &view.state, &reachable),
+            )
+            .await;
+            self.problems.set(ProblemCode::StoreCopied, copy.ok().flatten());
         }
         let leads = status.leader == Some(node.id());
         for member in status.members.iter().filter(|member| member.id != node.id()) {
@@ -124,6 +139,42 @@ impl Watch<'_> {
         if leads {
             self.review(&view.state).await;
         }
+    }
+
+    /// Describes another member whose folder has the same id, but is not this folder. The log would take the two for one store.
+    ///
+    /// Members can also share a folder, under any path. So each leaves a mark in it, and looks for those of the others.
+    async fn find_copy(
+        &self,
+        store: &HomeStore,
+        id: &StoreId,
+        state: &State,
+        reachable: &[NodeId],
+    ) -> Option<String> {
+        if store.folder.is_none() || !store.has_id(id) {
+            return None;
+        }
+        // A restored cluster uses the ids of nodes again.
+        let cluster = self.cluster.node().cluster_id()?;
+        let mark_of = |node: NodeId| format!("{cluster}-{node}");
+        let own = self.cluster.id();
+        for (node, other) in state
+            .stores()
+            .filter(|(node, other)| *node != own && other.id == *id)
+        {
+            if other.location == store.location && other.machine == Some(machine()) {
+                continue;
+            }
+            store.mark(&mark_of(own)).await;
+            let has_marked = reachable.contains(&node) && other.problem.is_none() && !other.is_full;
+            if has_marked && store.lacks_mark(&mark_of(node)).await {
+                return Some(format!(
+                    "its store {} has the same id as another folder, {} of node {node}, so the cluster takes the two for one",
+                    store.location, other.location
+                ));
+            }
+        }
+        None
     }
 
     async fn review(&self, state: &State) {
