@@ -24,7 +24,7 @@ impl Backend {
         Ok(listed.volumes.unwrap_or_default())
     }
 
-    /// Creates a volume. Succeeds if it already exists.
+    /// Creates a volume that no `docker volume prune` deletes. Succeeds if it already exists.
     pub(crate) async fn create_volume(
         &self,
         name: &str,
@@ -33,6 +33,8 @@ impl Backend {
         let request = VolumeCreateRequest {
             name: Some(name.to_owned()),
             labels: Some(labels),
+            // The engine prunes only volumes without options. This one means no quota, and works on each file system.
+            driver_opts: Some([("size".to_owned(), "0".to_owned())].into()),
             ..VolumeCreateRequest::default()
         };
         let created = self.docker.create_volume(request).await;

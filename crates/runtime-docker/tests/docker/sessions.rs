@@ -229,6 +229,33 @@ async fn hibernation_keeps_files_and_pause_keeps_memory() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]
+async fn home_without_a_container_survives_a_prune() {
+    let engine = &Engine::start();
+    let agent = TestAgent::new(engine, "spared");
+    let runtime = agent.open().await;
+    let counts = "echo run >> /config/runs; cp /config/runs /tmp/index.html; exec httpd -f -p 8080 -h /tmp";
+    let spec = with_port(spec(&agent.id, "spared-1", counts), 8080);
+    runtime.start(&spec).await.unwrap();
+    assert_eq!(page(&runtime, &spec).await.lines().count(), 1);
+    stop(&runtime, &spec).await;
+
+    engine.docker(&["volume", "create", "unused"]);
+    engine.docker(&["container", "prune", "--force"]);
+    // Before Docker 23, named volumes need no flag.
+    let has_flag = engine.docker(&["volume", "prune", "--help"]).contains("--all");
+    let prune = ["volume", "prune", "--force", "--all"];
+    let deleted = engine.docker(&prune[..if has_flag { 4 } else { 3 }]);
+    assert!(
+        deleted.contains("unused") && !deleted.contains("regent-"),
+        "{deleted}"
+    );
+    runtime.start(&spec).await.unwrap();
+    assert_eq!(page(&runtime, &spec).await.lines().count(), 2);
+    stop(&runtime, &spec).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
 async fn pruned_session_wakes_with_its_home() {
     let engine = &Engine::start();
     let agent = TestAgent::new(engine, "pruned");
