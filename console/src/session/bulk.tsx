@@ -35,7 +35,8 @@ const ACTIONS: Action[] = [
     method: 'DELETE',
     path: '',
     applies: canDelete,
-    effect: 'Temporary homes go to the trash, unless they were created with "Keep the home directory: no". Persistent homes are kept.',
+    effect:
+      'Temporary homes go to the trash, unless they were created with "Keep the home directory: no". Persistent homes are kept.',
   },
 ];
 
