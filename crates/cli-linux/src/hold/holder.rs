@@ -32,7 +32,7 @@ use super::{HoldArgs, signals, terminal};
 use crate::{output, secrets};
 
 /// Timeout for the watchdog to start and connect.
-const START_TIMEOUT: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for sending a message to the watchdog. The socket buffers thousands of messages, so a full buffer means that the
 /// watchdog hangs.
 const SEND_TIMEOUT: Duration = Duration::from_millis(500);
@@ -170,6 +170,7 @@ impl Holder {
                             self.has_started = false;
                             return Ok(report_start_failure(program, errno));
                         }
+                        WatchdogEvent::TooLate if self.lease_lost => return Ok(LEASE_LOST),
                         WatchdogEvent::TooLate => {
                             anyhow::bail!("the lease expires too soon to start the program: use a longer --ttl")
                         }
@@ -240,16 +241,13 @@ impl Holder {
         // The kernel kills a frozen watchdog at this time.
         let is_lease_over = boot_ms() + self.schedule.kill_ms >= self.valid_until;
         self.kill_all().await?;
-        if let Some(owner) = self.terminal_owner {
-            terminal::restore(owner);
-        }
         if self.lease_lost || is_lease_over {
             return Ok(self.exit_code(LEASE_LOST, true));
         }
         anyhow::bail!("the watchdog has ended, so the program was stopped")
     }
 
-    /// Kills all descendants and waits for their end. The lease is kept for as long as one of them survives.
+    /// Kills all descendants, waits for their end, and takes the terminal back. The lease is kept for as long as one of them survives.
     async fn kill_all(&mut self) -> anyhow::Result<()> {
         let deadline = tokio::time::Instant::now() + KILL_TIMEOUT;
         // The backstop ends last, because this process may be killed too.
@@ -263,6 +261,10 @@ impl Holder {
                 "the lease has ended, and a process of the program still runs after SIGKILL"
             );
             tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        // The watchdog does this only if it ends normally.
+        if let Some(owner) = self.terminal_owner {
+            terminal::restore(owner);
         }
         Ok(())
     }

@@ -153,17 +153,12 @@ impl Watchdog {
         };
         let valid_until = connection.receive_validity()?;
         connection.stream.set_nonblocking(true)?;
-        let mut plan = Plan::new(KillSchedule::new(args.validity_ms), valid_until);
-        if plan.next_action(boot_ms()).is_some() {
-            connection.send(WatchdogEvent::TooLate);
-            return Err(io::ErrorKind::TimedOut.into());
-        }
+        let plan = Plan::new(KillSchedule::new(args.validity_ms), valid_until);
         let timer = timerfd_create(
             TimerfdClockId::Boottime,
             TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK,
         )?;
-        let mut kill_timer = KillTimer::new()?;
-        kill_timer.set(plan.last_resort())?;
+        let kill_timer = KillTimer::new()?;
         let descendants = Descendants::adopt()?;
         let launch = LaunchArgs {
             socket: secrets::random("regent-launch-"),
@@ -179,11 +174,10 @@ impl Watchdog {
         let group = ProcessGroup::new(pid.as_raw_nonzero().get()).expect("a child never has PID 1");
         let child_events = signals::child_events()?;
         connection.send(WatchdogEvent::Started(pid.as_raw_nonzero().get()));
-        let start_failure = permit_start(&listener, pid)?;
-        Ok(Self {
+        let mut watchdog = Self {
             connection: Some(connection),
             kill_timer,
-            start_failure,
+            start_failure: None,
             plan,
             descendants,
             child_events,
@@ -193,7 +187,33 @@ impl Watchdog {
             terminal: Terminal::Unknown,
             killing: Killing::NotDue,
             code: None,
-        })
+        };
+        watchdog.start_failure = watchdog.permit_start(&listener)?;
+        Ok(watchdog)
+    }
+
+    /// Lets the launcher start the program. Returns the `errno` if that failed, or `None` if the program runs.
+    fn permit_start(&mut self, listener: &UnixListener) -> io::Result<Option<i32>> {
+        let launcher = accept_from(listener, self.group.pid())?;
+        // On a busy machine, the launcher can take longer than the first validity lasts.
+        self.handle_commands();
+        let Some(mut stream) = launcher else {
+            // It has printed the reason.
+            return Ok(Some(0));
+        };
+        if self.plan.next_action(boot_ms()).is_some() {
+            if let Some(connection) = &mut self.connection {
+                connection.send(WatchdogEvent::TooLate);
+            }
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        self.kill_timer.set(self.plan.last_resort())?;
+        // Both calls also fail if a forwarded signal has ended the launcher.
+        let mut errno = [0; 4];
+        let answered = stream
+            .write_all(&[0])
+            .and_then(|()| stream.read_exact(&mut errno));
+        Ok(answered.ok().map(|()| i32::from_ne_bytes(errno)))
     }
 
     /// Carries out the plan until all descendants have ended.
@@ -396,18 +416,4 @@ impl Connection {
     fn send(&mut self, event: WatchdogEvent) {
         let _ = self.stream.write_all(format!("{event}\n").as_bytes());
     }
-}
-
-/// Lets the launcher start the program. Returns the `errno` if that failed, or `None` if the program runs.
-fn permit_start(listener: &UnixListener, launcher: Pid) -> io::Result<Option<i32>> {
-    let Some(mut stream) = accept_from(listener, launcher)? else {
-        // It has printed the reason.
-        return Ok(Some(0));
-    };
-    stream.write_all(&[0])?;
-    let mut errno = [0; 4];
-    Ok(stream
-        .read_exact(&mut errno)
-        .ok()
-        .map(|()| i32::from_ne_bytes(errno)))
 }
