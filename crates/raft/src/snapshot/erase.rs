@@ -1,7 +1,7 @@
 //! Erases the history in the data folder, so that a deleted or replaced value leaves the disk, also on a quiet node.
 //!
 //! Secrets, hashes of passwords and keys are in three places besides the state: in entries of the log, in older snapshots, and in
-//! parts of sled's file that are free but not yet overwritten. An erasure takes a snapshot, purges the log up to it, deletes the
+//! parts of sled's file that are free but not yet overwritten. An erasure stores a snapshot twice, purges the log up to it, deletes the
 //! other snapshots, and copies the rest of the log into a new file. It knows no records, so it cannot miss a kind of them.
 //!
 //! Invariant: a node that has applied no entry since its last erasure writes nothing.
@@ -104,6 +104,8 @@ async fn erase(
         sleep(POLL_INTERVAL).await;
     }
     let index = snapshot_index(raft);
+    let store = snapshots.clone();
+    context.offload.run(move || store.copy_newest()).await??;
     sleep(PURGE_DELAY).await;
     raft.trigger().purge_log(index).await?;
     while log.purged().is_none_or(|purged| purged.index < index) {

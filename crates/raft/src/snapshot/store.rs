@@ -205,6 +205,25 @@ impl SnapshotStore {
         Ok(file)
     }
 
+    /// Stores the newest snapshot a second time. The copy sorts before it, and so replaces it if it is damaged.
+    pub(crate) fn copy_newest(&self) -> Result<(), SnapshotError> {
+        let Some((_, newest)) = self.newest() else {
+            return Ok(());
+        };
+        let temporary = TemporaryFile(self.0.folder.join(format!("copy.{TEMPORARY_EXTENSION}")));
+        let copy = newest.path().with_extension(format!("copy.{SNAPSHOT_EXTENSION}"));
+        // `fs::copy` could share the blocks of the two files.
+        let write = || {
+            let mut output = File::create(&temporary.0)?;
+            let mut input = std::io::BufReader::with_capacity(BUFFER_BYTES, File::open(newest.path())?);
+            std::io::copy(&mut input as &mut dyn std::io::Read, &mut output)?;
+            output.sync_all()?;
+            fs::rename(&temporary.0, &copy)
+        };
+        write().map_err(failed(&copy, "cannot copy the snapshot"))?;
+        self.sync_folder()
+    }
+
     /// Deletes the snapshots that end before the entry `index`, and the damaged ones. Never deletes the newest one.
     pub(crate) fn remove_before(&self, index: u64) -> Result<(), SnapshotError> {
         let current = self.current();

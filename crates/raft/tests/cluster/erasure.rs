@@ -75,6 +75,8 @@ async fn deleted_secret_leaves_the_disk() -> Test {
     cluster.write_many("later", 1).await;
     cluster.stop_node(1).await;
     assert!(!has_value(&data));
+    // The log no longer reaches an earlier state, so a damaged snapshot needs its copy.
+    fs::write(cluster.snapshots(1).last().unwrap(), "damaged")?;
     cluster.nodes.insert(1, start(on_disk(cluster.options(1))).await?);
     cluster.start_node(3).await;
     assert_eq!(Vec::from_iter(cluster.converge().await), ["later-0"]);
