@@ -345,6 +345,30 @@ impl AnyRecord {
         }
         self
     }
+
+    /// Returns a copy without hashes of passwords, keys and client secrets, if the record has any. A quiet cluster keeps its events
+    /// without end. Unlike [`Self::for_event`], only the leader calls this, so nodes of all versions store the same event.
+    pub(crate) fn without_credentials(&self) -> Option<Self> {
+        let mut copy = self.clone();
+        match &mut copy {
+            Self::User(user) if user.password_hash.is_some() => Arc::make_mut(user).password_hash = None,
+            Self::Provider(provider) => {
+                let provider = Arc::make_mut(provider);
+                // Events still show that there is a secret.
+                let secrets = provider
+                    .client_secret
+                    .iter_mut()
+                    .chain(&mut provider.device_client_secret);
+                secrets.for_each(|secret| secret.0.clear());
+            }
+            Self::Cluster(cluster) => {
+                let cluster = Arc::make_mut(cluster);
+                (cluster.recovery_key, cluster.keyring, cluster.browser_access) = (None, None, None);
+            }
+            _ => return None,
+        }
+        Some(copy)
+    }
 }
 
 /// A record with a table in the list.

@@ -73,9 +73,10 @@ impl Journal {
         let events = std::mem::take(&mut self.events);
         let events = events.into_iter().map(|(kind, record, reason)| NewEvent {
             kind,
-            record: match records.index_of(&record) {
-                Some(index) => EventRecord::Put(index),
-                None => EventRecord::Whole(record.for_event()),
+            record: match (record.without_credentials(), records.index_of(&record)) {
+                (Some(cleaned), _) => EventRecord::Whole(cleaned),
+                (None, Some(index)) => EventRecord::Put(index),
+                (None, None) => EventRecord::Whole(record.for_event()),
             },
             reason,
         });

@@ -232,3 +232,18 @@ fn plain_variables_end_with_their_session() {
         assert_eq!(copies(&world, "hunter2"), 0, "{end}");
     }
 }
+
+/// Regression: events kept former hashes and client secrets, and a quiet cluster never dropped them.
+#[test]
+fn replaced_credential_is_in_no_event() {
+    let mut world = world();
+    play(
+        &mut world,
+        "password alice former-hash
+         password alice current-hash
+         provider company secret=former-secret
+         delete-provider company",
+    );
+    assert_eq!(copies(&world, "former-"), 0);
+    assert_eq!(copies(&world, "current-hash"), 1);
+}
