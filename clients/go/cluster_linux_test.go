@@ -38,7 +38,7 @@ func TestMain(m *testing.M) {
 		log.Fatal("set REGENT_TEST_BINARY to the path of regent, or run tests/suites/run.sh go")
 	}
 	folder := must(os.MkdirTemp("", "regent-go-"))
-	dev := command(binary, "dev", "--http-port", "0", "--data", folder)
+	dev := command(binary, "dev", "--isolation", "none", "--http-port", "0", "--data", folder)
 	dev.Stderr = must(os.Create(filepath.Join(folder, "dev.log")))
 	lines := bufio.NewScanner(must(dev.StdoutPipe()))
 	check(dev.Start())

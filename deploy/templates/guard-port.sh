@@ -8,16 +8,20 @@
 #
 # - Those from a node, which has checked the user and the origin. No page can set a header that begins with `Sec-`.
 # - Those for a name of loopback, which no page can rebind, unless a page of another origin has caused them.
+#
+# Without a sandbox, all Unix users of the machine reach loopback. The port then admits only the user of the session.
 set -eu
 port=${1:?usage: regent-guard-port PORT SOCKET}
 socket=${2:?usage: regent-guard-port PORT SOCKET}
 folder=$socket.guard
 mkdir -p "$folder"
+listen=127.0.0.1:$port
+[ -z "${REGENT_PORT_GUARD:-}" ] || listen=unix:$folder/http
 
 {
   # As root, nginx would give its folders to another user, which sessions cannot.
   [ "$(id -u)" != 0 ] || echo "user $(id -un) $(id -gn);"
-  sed "s|@PORT@|$port|; s|@SOCKET@|$socket|" << 'END'
+  sed "s|@LISTEN@|$listen|; s|@SOCKET@|$socket|" << 'END'
 daemon off;
 master_process off;
 pid pid;
@@ -61,7 +65,7 @@ http {
 
   upstream program { server "unix:@SOCKET@"; }
   server {
-    listen 127.0.0.1:@PORT@;
+    listen "@LISTEN@";
     if ($checks != 111) { return 403 "Other sites cannot use this port. Open the session through Regent, or type its address with localhost.\n"; }
     location / { proxy_pass http://program; }
   }
@@ -72,7 +76,16 @@ END
 # Ends with the caller. Starts nginx again if the user or the memory limit has ended it.
 while kill -0 "$PPID" 2> /dev/null; do
   if [ -S "$socket" ]; then
-    /usr/sbin/nginx -p "$folder/" -c nginx.conf || sleep 1
+    rm -f "$folder/http"
+    /usr/sbin/nginx -p "$folder/" -c nginx.conf &
+    nginx=$!
+    relay=
+    if [ -n "${REGENT_PORT_GUARD:-}" ]; then
+      "$REGENT_PORT_GUARD" internal private-port "$port" "$folder/http" &
+      relay=$!
+    fi
+    wait "$nginx" || sleep 1
+    [ -z "$relay" ] || kill "$relay" 2> /dev/null || true
   fi
   sleep 0.1
 done

@@ -14,6 +14,8 @@ spec:
   command: [sh, -ec]
   args:
     - |
+      # The port of DevTools has no password, and Chromium cannot use a Unix socket.
+      [ -z "${REGENT_PORT_GUARD:-}" ] || { echo "other Unix users could control this browser: use an agent with --isolation sandbox" >&2; exit 1; }
       # Chromium cannot build its own sandbox inside that of the session. TMPDIR must be short enough for the path of a socket.
       TMPDIR=/tmp exec chromium --headless --no-sandbox --remote-debugging-port="$PORT" --user-data-dir="$HOME/profile" about:blank
   ports:

@@ -30,6 +30,12 @@ spec:
       fi
       # A home has one session at a time, and the process id in an old lock may now be that of another program.
       rm -f "$HOME/data/postmaster.pid"
+      # Without a sandbox, all Unix users of the machine reach loopback.
+      if [ -n "${REGENT_PORT_GUARD:-}" ]; then
+        run=$(mktemp -d /tmp/postgresql.XXXXXX)
+        "$REGENT_PORT_GUARD" internal private-port "$PORT" "$run/.s.PGSQL.$PORT" &
+        exec $as postgres -D "$HOME/data" -h '' -p "$PORT" -k "$run"
+      fi
       exec $as postgres -D "$HOME/data" -h 127.0.0.1 -p "$PORT" -k ''
   ports:
     - {name: sql, containerPort: 5432, appProtocol: tcp}

@@ -81,7 +81,8 @@ def examples(language: str, document: str = "clients/python/README.md") -> list[
 
 @contextlib.contextmanager
 def start_dev(folder: Path) -> Iterator[Cluster]:
-    with running(REGENT, "dev", "--data", folder, "--http-port", "0", stdout=subprocess.PIPE) as dev:
+    command = [REGENT, "dev", "--isolation", "none", "--data", str(folder), "--http-port", "0"]
+    with running(*command, stdout=subprocess.PIPE) as dev:
         assert dev.stdout
         urls = next(line for line in dev.stdout if line.startswith("export REGENT_URL=")).partition("=")[2].strip()
         described = json.loads((folder / "dev.json").read_text())

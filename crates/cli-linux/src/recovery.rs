@@ -389,11 +389,7 @@ impl NewClusterArgs {
         }
         advertise::check(peer, "set --peer to the address of this node")?;
         advertise::check(http, "set --http to a URL with the address of this node")?;
-        let http = if http.contains("://") {
-            http.clone()
-        } else {
-            format!("http://{http}")
-        };
+        let http = regent_dial::with_scheme(http);
         let admin_token = match &self.bootstrap_token_file {
             None => None,
             Some(file) => Some(recovery::hash_token(&secrets::read(file)?).map_err(UsageError)?),

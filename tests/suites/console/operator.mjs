@@ -61,7 +61,7 @@ const regent = (...args) => promisify(execFile)(process.env.PROGRAM, args, { env
 await regent('template', 'apply', '-f', inRepository('deploy/templates'));
 for (const [name, template, user] of [
   ['preview', 'demo', 'bob'],
-  ['crawler', 'headless-chromium', 'alice'],
+  ['crawler', 'demo', 'alice'],
   ['billing', 'postgresql', 'bob'],
   ['orders', 'postgresql', 'alice'],
 ]) {

@@ -17,7 +17,9 @@ async fn chromium_opens_its_profile_after_a_kill_and_a_copy() {
         run(&dev, &format!("agent cordon {}", dev.agent_id()));
         dev.add_agent("box", &["--isolation", isolation]).await;
         dev.agent_online(&"box".parse().unwrap()).await;
-        let template = deployed("templates/headless-chromium.yaml");
+        // The template refuses to run without a sandbox, but `browser` has the same profiles there.
+        let manifest = std::fs::read_to_string(deployed("templates/headless-chromium.yaml")).unwrap();
+        let template = dev.write_secret("template.yaml", &manifest.replace("REGENT_PORT_GUARD", "UNSET"));
         dev.cli_output(&["template", "apply", "-f", template.to_str().unwrap()]);
         // Chromium opens its port only after it has locked the profile.
         let start = |name: &str, home: &str| {

@@ -42,13 +42,15 @@ async fn create(dev: &Dev, request: Value) -> SessionName {
 /// Starts a session without isolation, and one in a sandbox. The first leaves a persistent home to the second.
 async fn start_both(dev: &mut Dev, template: &str) -> Vec<SessionName> {
     let first = json!({ "template": template, "persistentHome": false });
-    let mut sessions = vec![create(dev, first).await];
+    vec![create(dev, first).await, start_in_sandbox(dev, template).await]
+}
+
+async fn start_in_sandbox(dev: &mut Dev, template: &str) -> SessionName {
     require_sandbox();
     dev.cli_output(&["agent", "cordon", dev.agent_id().as_str()]);
     dev.add_agent("box", &["--isolation", "sandbox"]).await;
     dev.agent_online(&"box".parse().unwrap()).await;
-    sessions.push(start(dev, template).await);
-    sessions
+    start(dev, template).await
 }
 
 /// Returns the output of a program if it succeeds.
@@ -192,40 +194,40 @@ async fn forward(dev: &Dev, session: &SessionName, port: u16) -> SocketAddr {
 async fn headless_chromium_evaluates_a_script() {
     require_programs(&["chromium"]);
     let mut dev = cluster();
-    for session in start_both(&mut dev, "headless-chromium").await {
-        let (node, host) = (&dev.file.nodes[0].http, format!("{session}.localhost"));
-        let bearer = format!("Bearer {}", dev.file.admin_token);
-        let page = eventually("a page of the browser", || async {
-            let list = reqwest::Client::new()
-                .get(format!("{node}/json/list"))
-                .header("host", &host);
-            let list: Vec<Value> = list
-                .header("authorization", &bearer)
-                .send()
-                .await
-                .ok()?
-                .json()
-                .await
-                .ok()?;
-            list.into_iter().find(|target| target["type"] == "page")
-        })
-        .await;
-        let id = page["id"].as_str().unwrap();
-        assert_eq!(
-            page["webSocketDebuggerUrl"],
-            format!("ws://localhost:9222/devtools/page/{id}")
-        );
-        let url = format!("{}/devtools/page/{id}", node.replacen("http", "ws", 1));
-        let mut request = url.into_client_request().unwrap();
-        request.headers_mut().insert("host", host.parse().unwrap());
-        request
-            .headers_mut()
-            .insert("authorization", bearer.parse().unwrap());
-        let (mut socket, _) = tokio_tungstenite::connect_async(request).await.unwrap();
-        let call = json!({ "id": 1, "method": "Runtime.evaluate", "params": { "expression": "6 * 7" } });
-        socket.send(call.to_string().into()).await.unwrap();
-        let answer: Value =
-            serde_json::from_slice(&socket.next().await.unwrap().unwrap().into_data()).unwrap();
-        assert_eq!(answer["result"]["result"]["value"], 42, "{answer}");
-    }
+    let errors = dev.cli_error(&["session", "create", "headless-chromium", "--wait"]);
+    assert!(errors.contains("other Unix users could control"), "{errors}");
+    let session = start_in_sandbox(&mut dev, "headless-chromium").await;
+    let (node, host) = (&dev.file.nodes[0].http, format!("{session}.localhost"));
+    let bearer = format!("Bearer {}", dev.file.admin_token);
+    let page = eventually("a page of the browser", || async {
+        let list = reqwest::Client::new()
+            .get(format!("{node}/json/list"))
+            .header("host", &host);
+        let list: Vec<Value> = list
+            .header("authorization", &bearer)
+            .send()
+            .await
+            .ok()?
+            .json()
+            .await
+            .ok()?;
+        list.into_iter().find(|target| target["type"] == "page")
+    })
+    .await;
+    let id = page["id"].as_str().unwrap();
+    assert_eq!(
+        page["webSocketDebuggerUrl"],
+        format!("ws://localhost:9222/devtools/page/{id}")
+    );
+    let url = format!("{}/devtools/page/{id}", node.replacen("http", "ws", 1));
+    let mut request = url.into_client_request().unwrap();
+    request.headers_mut().insert("host", host.parse().unwrap());
+    request
+        .headers_mut()
+        .insert("authorization", bearer.parse().unwrap());
+    let (mut socket, _) = tokio_tungstenite::connect_async(request).await.unwrap();
+    let call = json!({ "id": 1, "method": "Runtime.evaluate", "params": { "expression": "6 * 7" } });
+    socket.send(call.to_string().into()).await.unwrap();
+    let answer: Value = serde_json::from_slice(&socket.next().await.unwrap().unwrap().into_data()).unwrap();
+    assert_eq!(answer["result"]["result"]["value"], 42, "{answer}");
 }

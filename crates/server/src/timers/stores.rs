@@ -105,7 +105,8 @@ impl Watch<'_> {
             })
             .await;
         }
-        if let Some((store, own)) = store.zip(own_id) {
+        // Earlier nodes leave no marks, so a folder that they share would look like a copy.
+        if let Some((store, own)) = store.zip(own_id).filter(|_| view.state.feature_level() >= 3) {
             let reachable: Vec<_> = status
                 .members
                 .iter()
