@@ -143,7 +143,7 @@ write POST agents/register '{"agentId": "worker", "platform": "process", "region
 api POST agents/worker/token | jq -r .token >agent.token
 mkdir -m 777 team
 "$regent" agent run --agent-id worker --servers "$REGENT_URL" --token-file agent.token --data agent --isolation sandbox \
-    --shared-storage shared --folder team=team --lifeline "$$:$(cut -d' ' -f22 /proc/$$/stat)" >agent.log 2>&1 &
+    --shared-storage shared --folder "team=$work/team" --lifeline "$$:$(cut -d' ' -f22 /proc/$$/stat)" >agent.log 2>&1 &
 agent=$!
 await agents/worker '.status == "online"'
 
