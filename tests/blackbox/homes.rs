@@ -106,7 +106,7 @@ async fn reused_names_get_nothing(dev: &mut Dev, first: &str) {
     );
     dev.kill_agent(0);
     dev.agent_status(&agent, AgentStatus::Offline).await;
-    run(dev, "session delete x");
+    run(dev, "session delete x --erase");
     run(dev, &format!("agent lost {first}"));
     run(dev, "session create idle --name x --queue");
     dev.restart_agent(0);

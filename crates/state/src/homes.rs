@@ -595,7 +595,7 @@ fn require_not_trashed(home: &Home) -> Result<(), Rejection> {
         return Ok(());
     }
     Err(Rejection::WrongState(format!(
-        "home {} is in the trash; `regent home undelete` gets it back, and an admin can erase it with `regent home delete --now`",
+        "home {} is in the trash; `regent home undelete` gets it back, and `regent home delete --now` erases it, which needs an admin if it has saves",
         home.name
     )))
 }

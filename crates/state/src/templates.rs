@@ -42,7 +42,7 @@ impl PutTemplate {
             state.require_absent::<Template>(&self.name)?;
         }
         if self.if_match.is_some() {
-            check_revision(state.require::<Template>(&self.name)?.changed, self.if_match)?;
+            state.require::<Template>(&self.name)?;
         }
         let bytes = self.manifest.text.len();
         if bytes > MAX_MANIFEST {
@@ -58,6 +58,10 @@ impl PutTemplate {
             settings.allowed = Some(allowed.with_ids(state, old));
         }
         if let Some(old) = old {
+            // A copy that equals the template undoes nothing, however old it is.
+            if old.manifest != self.manifest || old.settings != settings {
+                check_revision(old.changed, self.if_match)?;
+            }
             opening::require_explicit(old, &settings, &self.manifest)?;
         }
         let id = match old {

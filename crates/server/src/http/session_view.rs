@@ -237,8 +237,11 @@ pub(super) fn view_in(
         shown.reason.clear();
     }
     let files = files.filter(|note| !shown.reason.contains(note));
+    let secret = state.lacking_secret(record);
     let drain = shown.drain_deadline.map(|at| {
-        let fate = if record.state.sleep().is_some() {
+        let fate = if secret.is_some() {
+            "stays, also after"
+        } else if record.state.sleep().is_some() {
             "loses its paused programs at"
         } else if !record.options.may_start_elsewhere() {
             "ends at"
@@ -251,9 +254,7 @@ pub(super) fn view_in(
         };
         format!("its agent is being drained: the session {fate} {at}")
     });
-    let secret = state
-        .lacking_secret(record)
-        .map(|why| format!("it cannot start again: {why}"));
+    let secret = secret.map(|why| format!("it cannot start again: {why}"));
     for note in offline.into_iter().chain(drain).chain(files).chain(secret) {
         shown.reason = match &*shown.reason {
             "" => note,

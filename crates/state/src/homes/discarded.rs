@@ -17,7 +17,7 @@ use super::{put, remove};
 use crate::limits::{MAX_DISCARDED, MAX_DISCARDED_EACH, MAX_ERASED_AT_ONCE};
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{Disk, Payload};
+use crate::record::{Disk, Payload, Session};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
@@ -94,6 +94,16 @@ pub(crate) fn free_disk(txn: &mut Txn<'_>, op: &FreeDisk) -> Applied {
         erased += 1;
     }
     Ok(Outcome::Count(erased))
+}
+
+/// Erases the discarded homes of a session. Those of earlier sessions with its name have lower ids.
+pub(crate) fn erase_of_session(txn: &mut Txn<'_>, session: &Session) {
+    let own = txn.state().homes_of_user(session.user_id);
+    let own =
+        own.filter(|home| home.is_discarded() && home.session == session.name && home.id.0 >= session.id.0);
+    for id in own.map(|home| home.id).collect::<Vec<_>>() {
+        erase(txn, id, "the deletion of its session has asked for that");
+    }
 }
 
 /// Erases a discarded home before its time. `why` completes "because".

@@ -382,7 +382,11 @@ pub(crate) fn drain_step(state: &State, session: &Session, agent: &Agent, now: u
     if !agent.is_draining() || session.state.is_ending() || could_not_start_again(state, session) {
         return None;
     }
+    let is_past_deadline = agent.drain_deadline().is_some_and(|at| at.0 <= now);
     if let Some(sleep) = session.state.sleep() {
+        if sleep == Sleep::Paused && !session.options.may_start_elsewhere() {
+            return is_past_deadline.then_some(DrainStep::End);
+        }
         let has_time = agent.drain_deadline().is_some_and(|at| now < at.0);
         let stays_paused = sleep == Sleep::Paused && has_time && !session.waits_for_room();
         return (!stays_paused).then_some(DrainStep::StopHibernated);
@@ -392,7 +396,6 @@ pub(crate) fn drain_step(state: &State, session: &Session, agent: &Agent, now: u
         return None;
     }
 
-    let is_past_deadline = agent.drain_deadline().is_some_and(|at| at.0 <= now);
     if !session.options.may_start_elsewhere() && !session.state.is_restoring() {
         return is_past_deadline.then_some(DrainStep::End);
     }

@@ -316,9 +316,9 @@ fn stop(txn: &mut Txn<'_>, op: &SessionOperation, ending: Ending) -> Applied {
     let is_deletion = ending == Ending::Delete;
     let is_new_deletion = is_deletion && !session.is_deleted;
 
-    if is_new_deletion && op.empty_home && session.has_temporary_files() {
-        let options = Arc::make_mut(&mut Arc::make_mut(&mut session).options);
-        options.chosen.persistent_home = Some(false);
+    if is_deletion && op.empty_home {
+        txn.state().require_absent::<Command>(&op.command)?;
+        session = mark_for_erasure(txn, session);
     }
 
     // An ended session only needs a cleanup. A repeated deletion cleans up again while an exclusive copy may still run, because
@@ -344,6 +344,20 @@ fn stop(txn: &mut Txn<'_>, op: &SessionOperation, ending: Ending) -> Applied {
         command: session.state.stop_command().cloned(),
         session,
     })
+}
+
+/// Keeps the temporary home of a session out of the trash, or erases it there after an earlier deletion.
+fn mark_for_erasure(txn: &mut Txn<'_>, mut session: Arc<Session>) -> Arc<Session> {
+    if session.has_temporary_files() && session.options.chosen.persistent_home != Some(false) {
+        let options = Arc::make_mut(&mut Arc::make_mut(&mut session).options);
+        options.chosen.persistent_home = Some(false);
+        if session.is_deleted {
+            return txn.put(EventKind::SessionUpdated, Session::clone(&session));
+        }
+    } else if session.is_deleted {
+        crate::homes::discarded::erase_of_session(txn, &session);
+    }
+    session
 }
 
 /// Lets the agent remove what remains of an ended session, and its temporary home. Returns the stop command, with the given

@@ -194,3 +194,19 @@ fn user_displaces_only_her_own_oldest_homes() {
         (MAX_DISCARDED_EACH + 1, &["other", "s1"][..])
     );
 }
+
+/// Regression: the second deletion succeeded, and left the files in the trash.
+#[test]
+fn repeated_deletion_can_still_erase() {
+    for before in ["stop s", "stop s\nobey a home-bytes=1Mi"] {
+        let mut world = two_machines();
+        discard(&mut world, "s", "1Mi");
+        play(
+            &mut world,
+            &format!("create s user=alice named\nobey a\n{before}\nstop s erase"),
+        );
+        play(&mut world, "obey a home-bytes=1Mi\nobey a");
+        assert_eq!(discarded(&world), ["s"], "only that of the earlier session stays");
+        assert_eq!(world.state.homes().len(), 1);
+    }
+}

@@ -3,11 +3,15 @@
 use crate::harness::script::{play, settle, two_machines};
 
 /// Ways in which a program ends without having chosen to.
-const INTERRUPTIONS: [(&str, &str); 7] = [
+const INTERRUPTIONS: [(&str, &str); 8] = [
     ("", "disconnect a\nconnect a boot=2 sessions="),
     ("", "report a s failed exit=evicted"),
     ("", "hibernate s\nobey a\nconnect a boot=2 sessions="),
     ("persistent", "drain a deadline=1m\nadvance 1m"),
+    (
+        "persistent",
+        "hibernate s\nobey a\ndrain a deadline=1m\nadvance 1m",
+    ),
     ("exclusive", "report a s failed exit=fenced"),
     ("exclusive", "expire host/a"),
     ("exclusive", "drain a deadline=1m\nadvance 1m"),
@@ -94,4 +98,19 @@ fn only_a_policy_beside_never_moves_the_session() {
             ),
         );
     }
+}
+
+/// Regression: a look at the files of a stopped job woke it, and so ran it again.
+#[test]
+fn wake_does_not_run_a_stopped_job_again() {
+    play(
+        &mut two_machines(),
+        r#"template stopping spec={"hibernate":"restart"}
+         create s restart=never template=stopping
+         obey a
+         hibernate s
+         obey a
+         wake s -> `regent session restart` runs it again
+         restart s -> generation 2"#,
+    );
 }

@@ -236,10 +236,13 @@ impl Model {
             session.reason
         );
         for saves in state.all_saves().values() {
-            let copies = self
-                .machines
-                .iter()
-                .filter(|machine| machine.copies.contains_key(&saves.id));
+            // A restored cluster neither trusts nor deletes a copy on an agent that it does not know as a writer.
+            let is_known = |n| {
+                state.restored().is_none()
+                    || saves.history.former_writers.contains(&id(n))
+                    || saves.writer == id(n)
+            };
+            let copies = (0..3).filter(|&n| is_known(n) && self.machines[n].copies.contains_key(&saves.id));
             assert_eq!(
                 (saves.agents().count(), copies.count(), saves.is_requested()),
                 (1, 1, false)

@@ -1,5 +1,7 @@
 //! Validates the variables that get their values later: from parameters and from secrets.
 
+use std::collections::BTreeSet;
+
 use regent_state::limits::MAX_SECRET_REFERENCES;
 use regent_state::record::SecretReferences;
 use regent_types::template::ManifestSpec;
@@ -9,25 +11,20 @@ use crate::api::error::{ApiError, Result};
 /// Maximum length of the name of such a variable.
 const MAX_NAME_BYTES: usize = 256;
 
-/// Returns the references of a template to secrets.
+/// Returns the references of a template to secrets. Rejects two variables with one name.
 pub(super) fn secrets_of(spec: &ManifestSpec) -> Result<SecretReferences> {
     let mut references = SecretReferences::new();
+    let mut names = BTreeSet::new();
     for (n, variable) in spec.env.iter().enumerate() {
+        if !names.insert(&variable.name) {
+            let message = "has the name of another variable; remove one of them";
+            return Err(ApiError::field(format!("spec.env[{n}]"), message));
+        }
         let Some(secret) = &variable.secret else {
             continue;
         };
         if !variable.value.is_empty() {
             let message = "has both `value` and `secret`; remove one of them";
-            return Err(ApiError::field(format!("spec.env[{n}]"), message));
-        }
-        if spec
-            .env
-            .iter()
-            .filter(|other| other.name == variable.name)
-            .count()
-            > 1
-        {
-            let message = "has the name of another variable; remove one of them";
             return Err(ApiError::field(format!("spec.env[{n}]"), message));
         }
         references.insert(variable.name.clone(), secret.clone());

@@ -96,7 +96,7 @@ async fn parameters_become_variables_also_if_locked() {
     ] {
         assert_eq!(create(values, json!({})).await, expected);
     }
-    put_template(&node, json!({ "parameters": [size] })).await;
+    put_template(&node, json!({ "allowExec": true, "parameters": [size] })).await;
     assert_eq!(create(json!({}), json!({})).await, json!({ "SIZE": "s" }));
     assert_eq!(
         create(json!({}), json!({ "SIZE": "xl" })).await,

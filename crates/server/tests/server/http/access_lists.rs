@@ -121,7 +121,7 @@ async fn no_other_list_admits_anybody_if_it_is_empty() {
     let (_agent, mal) = (node.idle_agent("a").await, node.user("mal", "user").await);
     let register = async |mut body: Value| {
         body["agentId"] = "a".into();
-        node.post("/api/v1/agents", body).await.ok(200)
+        node.post("/api/v1/agents/register", body).await.ok(200)
     };
     let start = async |template: &str| {
         mal.post("/api/v1/sessions", json!({ "template": template }))
@@ -156,11 +156,14 @@ async fn no_other_list_admits_anybody_if_it_is_empty() {
 
     // Holders of reserved lease names.
     let prefix = node
-        .put("/api/v1/lease-prefixes/prod/", json!({ "holders": [] }))
+        .put(
+            "/api/v1/lease-prefixes/prod%2F",
+            json!({ "users": [], "agents": [] }),
+        )
         .await;
     assert!(prefix.status < 300, "{prefix:?}");
-    let lease = json!({ "holder": "mal", "ttl": "5s" });
-    mal.post("/api/v1/leases/prod/x/acquire", lease).await.is(403);
+    let lease = json!({ "holder": "mal", "ttlMs": 5000 });
+    mal.post("/api/v1/leases/prod%2Fx/acquire", lease).await.is(403);
 
     // Claims of a rule of an identity provider.
     let provider = json!({

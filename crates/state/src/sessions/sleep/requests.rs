@@ -67,6 +67,12 @@ pub(crate) fn wake(txn: &mut Txn<'_>, op: &SessionOperation) -> Applied {
         return Err(wrong_state(&session, "only a hibernated session can wake"));
     }
     state.require_absent::<Command>(&op.command)?;
+    // A visit wakes a session too.
+    if session.state.sleep() == Some(Sleep::Stopped) && !session.options.may_start_elsewhere() {
+        let why =
+            "it has `restart: never`, and its program has ended; `regent session restart` runs it again";
+        return Err(wrong_state(&session, why));
+    }
     let leaves_lost_agent = hosts::leaves_at_wake(state, &session);
     if leaves_lost_agent || session.state.sleep() == Some(Sleep::Stopped) {
         require_startable(state, &session, session.agent.as_ref())?;

@@ -29,7 +29,7 @@ impl Scenarios {
             (&["-t"], "printf '\\1\\0'; echo error >&2", 0, "\x01\0error\r\n", ""),
             (&["-t", "-e", "TERM=vt100"], "echo $TERM", 0, "vt100\r\n", ""),
             (&["-e", &odd], "printf %s \"$ODD\"", 0, ODD, ""),
-            (&["-eGREETING=a", "-eGREETING=", "-eUNSET"], "echo \"[$GREETING${UNSET+set}]\"", 0, "[]\n", ""),
+            (&["-eGREETING=", "-eUNSET"], "echo \"[$GREETING${UNSET+set}]\"", 0, "[]\n", ""),
             (&["-i", "-e", &secret], "cat; env | grep -c only-for", 0, "1\n", ""),
             (&[], "echo $GREETING$SECRET", 0, "two words\n", ""),
             (&["-e", "PATH=/bin:/usr/bin:/x"], "echo $PATH", 0, "/bin:/usr/bin:/x\n", ""),
