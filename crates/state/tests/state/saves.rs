@@ -236,6 +236,11 @@ impl Model {
             session.reason
         );
         for saves in state.all_saves().values() {
+            // A home in the trash is not restored after the loss of its folder.
+            let is_trashed = state.home(&saves.id).is_some_and(|home| home.is_trashed());
+            if is_trashed && saves.folder == regent_state::record::Folder::Missing {
+                continue;
+            }
             // A restored cluster neither trusts nor deletes a copy on an agent that it does not know as a writer.
             let is_known = |n| {
                 state.restored().is_none()
