@@ -160,7 +160,7 @@ impl HomeStore {
                             return Err("the variable with the endpoint is empty; set or remove it".into());
                         }
                         Some(address) => {
-                            builder = builder.with_config(key, regent_dial::with_scheme(&address))
+                            builder = builder.with_config(key, regent_dial::with_scheme(&address));
                         }
                         None => {}
                     }
