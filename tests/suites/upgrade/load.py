@@ -93,7 +93,7 @@ class Load:
         """Compares what each node has in its own memory, at one revision."""
         for table in TABLES:
             answers = [self.read(machine, f"{table}?consistency=stale&limit=1000") for machine in self.machines]
-            assert all(answer == answers[0] for answer in answers), answers
+            assert all(agree(answer, answers[0]) for answer in answers), answers
 
     def wait_for_comparison_of_tables(self):
         """Waits until the nodes have passed an index at which they compare all their records themselves."""
@@ -153,3 +153,12 @@ class Writer:
             self.load.request(connection, "PATCH", self.path, change, **{"If-Match": headers["ETag"]})
             self.count = found + 1
             time.sleep(WRITE_INTERVAL)
+
+
+def agree(one, other):
+    """Compares two answers. A newer version may add fields."""
+    if isinstance(one, dict) and isinstance(other, dict):
+        return all(agree(one[key], other[key]) for key in one.keys() & other.keys())
+    if isinstance(one, list | tuple) and isinstance(other, list | tuple):
+        return len(one) == len(other) and all(map(agree, one, other))
+    return one == other
