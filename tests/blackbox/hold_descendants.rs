@@ -93,7 +93,11 @@ async fn ends_all_steps(dev: &Dev, ending: Ending) {
     let folder = tempfile::tempdir().unwrap();
     std::fs::set_permissions(folder.path(), Permissions::from_mode(0o777)).unwrap();
     let name = format!("steps-{ending:?}").to_lowercase();
-    let ttl = if ending.exit_code().is_some() { "20s" } else { "5s" };
+    let ttl = if ending.exit_code().is_some() {
+        "20s"
+    } else {
+        "10s"
+    };
     let out = folder.path().join("first.out");
     let mut first = Hold::start_unprivileged(dev, out, &name, &["--ttl", ttl], &["sh", "-c", STEPS]);
     eventually_or("all steps to write", &|| first.errors(), || async {
