@@ -254,7 +254,11 @@ async fn agents_leases_templates_and_cluster(dev: &Dev) {
         json!(["100"])
     );
     std::fs::write(&file, dev.cli_output(&["template", "get", "mine"])).unwrap();
-    dev.cli_output(&["template", "apply", "--file", &file]);
+    for _ in 0..2 {
+        dev.cli_output(&["template", "apply", "--file", &file]);
+    }
+    let changed = json!({ "metadata": { "name": "mine" }, "spec": { "command": ["true"] } });
+    dev.api(0).put("templates/mine", changed).await.ok(200);
     let conflict = dev.cli_error(&["template", "apply", "--file", &file]);
     assert!(conflict.contains("remove metadata.revision"), "{conflict}");
     dev.cli_output(&["template", "delete", "mine"]);
