@@ -91,6 +91,8 @@ const steps = {
     await shows('line-1300-');
     await page.reload();
     await shows('line-1300-');
+    // tmux first draws 24 rows, and then those of the page.
+    await shows('line-1270-');
     const visibleLines = async () => (await page.locator('.xterm-rows').innerText()).match(/line-\d+-/g) ?? [];
     const seen = new Set(await visibleLines());
     while (!seen.has('line-1001-')) {
