@@ -93,7 +93,8 @@ class Load:
         """Compares what each node has in its own memory, at one revision."""
         for table in TABLES:
             answers = [self.read(machine, f"{table}?consistency=stale&limit=1000") for machine in self.machines]
-            assert all(agree(answer, answers[0]) for answer in answers), answers
+            first = answers[0]
+            assert all(extends(answer, first) or extends(first, answer) for answer in answers), answers
 
     def wait_for_comparison_of_tables(self):
         """Waits until the nodes have passed an index at which they compare all their records themselves."""
@@ -155,10 +156,10 @@ class Writer:
             time.sleep(WRITE_INTERVAL)
 
 
-def agree(one, other):
-    """Compares two answers. A newer version may add fields."""
-    if isinstance(one, dict) and isinstance(other, dict):
-        return all(agree(one[key], other[key]) for key in one.keys() & other.keys())
-    if isinstance(one, list | tuple) and isinstance(other, list | tuple):
-        return len(one) == len(other) and all(map(agree, one, other))
-    return one == other
+def extends(newer, older):
+    """Returns whether two answers are equal, apart from fields that the newer version adds."""
+    if isinstance(newer, dict) and isinstance(older, dict):
+        return all(key in newer and extends(newer[key], older[key]) for key in older)
+    if isinstance(newer, list | tuple) and isinstance(older, list | tuple):
+        return len(newer) == len(older) and all(map(extends, newer, older))
+    return newer == older

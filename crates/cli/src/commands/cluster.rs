@@ -177,7 +177,11 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         Command::Remove { id, force: false } => show(&remove(client, id).await?, format),
         Command::Transfer { to } => show(&client.transfer_leadership(to).await?, format),
         Command::GiveUpStore { id } => show(&client.give_up_store(&id).await?, format),
-        Command::ConfirmAccounts => show(&client.confirm_accounts().await?, format),
+        Command::ConfirmAccounts => {
+            let cluster = client.confirm_accounts().await?;
+            output::note("the accounts are confirmed; users can log in again");
+            show(&cluster, format)
+        }
         Command::Unfreeze { .. } => show(&client.unfreeze().await?, format),
         Command::RecoveryKey => keys::print(format, "key", &client.recovery_key().await?.key),
     }

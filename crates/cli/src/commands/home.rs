@@ -170,9 +170,13 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             (name, None) => client.delete_home(&name, user.as_ref()).await?,
         },
         Command::Undelete { home, new_name } => {
-            client
-                .undelete_home(&home.name, home.user.as_ref(), new_name)
-                .await?
+            let undeleted = client.undelete_home(&home.name, home.user.as_ref(), new_name);
+            match undeleted.await {
+                Err(error) if error.code() == Some(Code::AlreadyExists) => {
+                    return Err(error).context("choose another name with `--as NAME`");
+                }
+                result => result?,
+            }
         }
         Command::Snapshot { home, snapshot } => {
             let exists = |home: &Home| {
