@@ -203,7 +203,7 @@ async fn read_only_store() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root: tests/suites/run.sh problems"]
 async fn copied_store() {
-    let mut dev = Dev::start_with(&["--nodes", "2"]);
+    let mut dev = Dev::start_with(&["--nodes", "3"]);
     on_host(&dev, "mkdir copy && cp home-store/regent-store-id copy");
     let shared = dev.file.nodes[1].command.clone();
     for word in &mut dev.file.nodes[1].command {
