@@ -1,6 +1,6 @@
 //! The suite `faults`: causes every kind of fault once, and proves that the checkers detect violations.
 //!
-//! Each proof breaks one rule in all nodes (see `regent_state::faults`). The responsible checker must report this,
+//! Each proof breaks one rule in all nodes (see `regent_faults`). The responsible checker must report this,
 //! based only on what the clients recorded. As a control, a run with the same injected faults and no broken rule
 //! must pass.
 

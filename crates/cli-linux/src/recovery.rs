@@ -14,10 +14,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures::StreamExt as _;
 use regent_client::{Client, Consistency};
+use regent_server::recovery::encryption::{self, ReadError};
 use regent_server::recovery::{
     self, FirstMember, KeptTokens, OfflineError, Position, RecoveryCandidate, RecoveryCandidates,
     RecoveryKey, RestoreOptions, RestoredCluster, SnapshotError, Summary,
-    encryption::{self, ReadError},
 };
 use regent_types::{NodeId, Revision, Time};
 use serde::Serialize;
@@ -187,7 +187,7 @@ pub(crate) async fn backup(client: &Client, args: BackupArgs, format: Format) ->
     let size = download(&client, Some(&key), &mut temporary, output).await?;
     temporary.as_file().sync_all().with_context(write_failed)?;
     let info = match encryption::read(temporary.path(), temporary.reopen()?, Some(&key)) {
-        Ok(backup) => Some(backup.info()),
+        Ok(backup) => Some(backup.state.summary()),
         // Its checksums are right. A scheduled backup must not fail because the cluster was upgraded first.
         Err(ReadError::Content(SnapshotError::Level(_))) => None,
         Err(error) => return Err(error).context("the downloaded backup is incomplete; no file was created"),
@@ -264,7 +264,7 @@ pub(crate) async fn restore(args: RestoreArgs, format: Format) -> anyhow::Result
     let key = args.recovery_key_file.as_deref().map(read_key).transpose()?;
     let file = input::open(&args.file).with_context(|| format!("cannot open {}", args.file.display()))?;
     let backup = encryption::read(&args.file, file, key.as_ref())?;
-    let info = backup.info();
+    let info = backup.state.summary();
     if args.dry_run {
         return print(format, &ContentRecord::new(&info), || {
             output::line(format!(
@@ -325,7 +325,7 @@ pub(crate) async fn recover(args: RecoverArgs, format: Format) -> anyhow::Result
         .with_context(|| format!("cannot create the directory {}", scratch.display()))?;
     let mut survivors = Vec::new();
     for data in &args.data {
-        let survivor = RecoveryCandidate::inspect(data, &scratch).await;
+        let survivor = recovery::inspect(data, &scratch).await;
         survivors.push(survivor.map_err(|error| with_recovery_hint(error, data))?);
     }
     let survivors = RecoveryCandidates::new(survivors)?;
@@ -335,7 +335,7 @@ pub(crate) async fn recover(args: RecoverArgs, format: Format) -> anyhow::Result
     }
     let founded = match &new_cluster {
         Some((founder, terms)) => {
-            let founded = survivors.recover(founder, terms).await?;
+            let founded = recovery::restore(&survivors.backup(), founder, terms).await?;
             store_keyring(&founded, founder)?;
             Some(founded)
         }

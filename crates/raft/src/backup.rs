@@ -5,68 +5,50 @@
 
 use std::io::{self, BufReader, Read, Write};
 use std::path::Path;
-
-use regent_state::{State, Summary};
-use regent_types::Revision;
+use std::sync::Arc;
 
 use crate::config::{SnapshotMeta, StoredMembership};
 use crate::machine::View;
 use crate::snapshot::{SnapshotError, format};
+use crate::state::{Rules, typed};
 
-/// Read buffer: several frames.
-const BUFFER: usize = 1024 * 1024;
-
-/// The state at one revision, ready to be written.
-pub struct Backup {
-    pub(crate) state: State,
+/// The state at one revision, ready to be written or restored.
+pub struct Backup<S> {
+    /// The replicated state.
+    pub state: Arc<S>,
     pub(crate) meta: SnapshotMeta,
+    /// Highest term of a known vote. A backup file has none.
+    pub(crate) voted: u64,
 }
 
-impl View {
+impl<S> View<S> {
     /// Returns a backup of this view.
-    pub fn backup(&self) -> Backup {
+    pub fn backup(&self) -> Backup<S> {
         Backup {
             state: self.state.clone(),
             meta: SnapshotMeta {
                 last_log_id: self.last,
                 last_membership: StoredMembership::clone(&self.membership),
             },
+            voted: 0,
         }
     }
 }
 
-impl Backup {
+impl<S: Rules> Backup<S> {
     /// Reads a whole backup, and verifies its checksums and the digest of its records. `path` is only for messages.
     pub fn read(path: &Path, input: impl Read) -> Result<Self, SnapshotError> {
-        let (header, state) = format::read(path, &mut BufReader::with_capacity(BUFFER, input))?;
+        let mut input = BufReader::with_capacity(format::BUFFER_BYTES, input);
+        let (header, state) = format::read(path, &mut input, &S::default())?;
         Ok(Self {
-            state,
+            state: typed(state),
             meta: header.meta(),
+            voted: 0,
         })
-    }
-
-    /// Returns the replicated state.
-    pub fn state(&self) -> &State {
-        &self.state
-    }
-
-    /// Returns the state for changes. Benchmarks create large clusters this way.
-    pub fn state_mut(&mut self) -> &mut State {
-        &mut self.state
-    }
-
-    /// Returns a summary.
-    pub fn info(&self) -> Summary {
-        self.state.summary()
-    }
-
-    /// Returns the last revision in the backup.
-    pub fn revision(&self) -> Revision {
-        self.state.revision()
     }
 
     /// Writes the backup. Blocks while `output` blocks.
     pub fn write_to(&self, output: impl Write) -> io::Result<()> {
-        format::write(output, &self.state, &self.meta)
+        format::write(output, &*self.state, &self.meta)
     }
 }

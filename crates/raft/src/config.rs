@@ -5,8 +5,8 @@
 
 use std::fmt;
 
-use regent_state::{Installation, Leadership, faults};
 use regent_types::NodeId;
+use regent_types::consensus::{Installation, Leadership};
 use serde::{Deserialize, Serialize};
 
 use crate::parts::Part;
@@ -120,7 +120,7 @@ pub(crate) fn raft_config(
         election_timeout_max: millis(timing.vote_timeout()) + 1,
         install_snapshot_timeout: millis(timing.snapshot_timeout),
         // Small parts must also travel in separate requests, like large ones, or no commit would end between them.
-        max_payload_entries: faults::part_bytes().map_or(MAX_PAYLOAD_ENTRIES, |_| 3),
+        max_payload_entries: regent_faults::part_bytes().map_or(MAX_PAYLOAD_ENTRIES, |_| 3),
         snapshot_policy: openraft::SnapshotPolicy::LogsSinceLast(snapshots.every.max(1)),
         max_in_snapshot_log_to_keep: snapshots.keep,
         // Purges in batches, because each purge is one item in the log's write queue.

@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use regent_state::Leadership;
 use regent_types::NodeId;
+use regent_types::consensus::Leadership;
 use tokio::sync::{SetOnce, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -69,7 +69,6 @@ pub(crate) struct NodeContext {
     pub(crate) quorum_lost_since: Mutex<Option<Instant>>,
     /// Time since which this node has no working leader, and no election runs.
     pub(crate) leader_lost_since: Mutex<Option<Instant>>,
-    #[cfg(feature = "testing")]
     pub(crate) disturbances: crate::disturbances::Disturbances,
     /// Stops all tasks and closes all connections.
     pub(crate) stop: CancellationToken,

@@ -12,7 +12,7 @@
 //! - `transport` connects the nodes; `formats` keeps openraft's types off the wire and the disk.
 //! - `backup` writes backups; `offline` restores them, and recovers a cluster that lost its quorum.
 //!
-//! Requests, results and change sets are opaque here. Of the records, this crate reads only the members and the cluster.
+//! The crate knows no record. `state` has the two traits through which it uses the replicated state and its rules.
 //!
 //! Invariants:
 //! - A write that was reported as refused never takes effect (`propose`).
@@ -27,7 +27,6 @@ mod config;
 mod connection_limiter;
 mod context;
 mod descriptors;
-#[cfg(feature = "testing")]
 mod disturbances;
 mod error;
 mod folder;
@@ -40,6 +39,9 @@ mod health;
 mod log;
 mod machine;
 mod membership;
+#[cfg(test)]
+#[path = "../tests/cluster/names.rs"]
+mod names;
 mod node;
 pub mod offline;
 mod offload;
@@ -51,6 +53,7 @@ mod read;
 mod snapshot;
 mod sockets;
 mod start;
+mod state;
 mod status;
 pub mod time;
 mod timing;
@@ -64,7 +67,7 @@ pub use config::SnapshotPolicy;
 pub use connection_limiter::{ConnectionLimiter, ConnectionPermit, counted_address};
 pub use context::LeadershipView;
 pub use descriptors::ConnectionLimits;
-#[cfg(feature = "testing")]
+#[doc(hidden)]
 pub use disturbances::Disturbance;
 pub use error::{CallError, ChangeError, ProposeError, ReadError, StartError, TransferError};
 pub use folder::{FolderError, has_log};
@@ -79,6 +82,7 @@ pub use propose::{MAX_PROPOSAL, Proposed};
 pub use snapshot::SnapshotError;
 pub use sockets::tls::Tls;
 pub use sockets::{Port, Sockets, Stream, Tcp};
+pub use state::{CodecError, Evaluation, ListedMember, Rules, State};
 pub use status::{Alarm, ClusterStatus, Health, MemberStatus, Role};
 pub use timing::{DEFAULT_ELECTION_TIMEOUT, ELECTION_TIMEOUTS, Timing};
 pub use transport::tunnel::StreamHandler;

@@ -21,9 +21,9 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
-use regent_state::faults::{self, Fault};
-use regent_state::{CodecError, Installation, State};
+use regent_faults::Fault;
 use regent_types::Revision;
+use regent_types::consensus::Installation;
 use tokio::sync::watch;
 use tracing::{debug, info};
 
@@ -36,6 +36,7 @@ use crate::log::Log;
 use crate::offload::Offload;
 use crate::parts::{IncompleteSet, MAX_PART_BYTES};
 use crate::snapshot::{SnapshotError, SnapshotFile, SnapshotStore, is_due};
+use crate::state::{CodecError, State, typed};
 
 /// openraft with Regent's types and state machine.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -46,9 +47,9 @@ const APPLY_BATCH: usize = 256;
 
 /// The replicated state after one log entry.
 #[derive(Clone, Debug)]
-pub struct View {
+pub struct View<S: ?Sized = dyn State> {
     /// The replicated state.
-    pub state: State,
+    pub state: Arc<S>,
     /// Revision of the last installed change set; zero before the first.
     pub revision: Revision,
     /// Index of the last applied entry; zero before the first.
@@ -57,6 +58,19 @@ pub struct View {
     pub(crate) last: Option<LogId>,
     /// Raft membership at that entry.
     pub(crate) membership: Arc<StoredMembership>,
+}
+
+impl View {
+    /// Returns the view with the type of state with which its node was started.
+    pub(crate) fn typed<S: State>(&self) -> View<S> {
+        View {
+            state: typed(self.state.clone()),
+            revision: self.revision,
+            applied_index: self.applied_index,
+            last: self.last,
+            membership: self.membership.clone(),
+        }
+    }
 }
 
 /// The latest applied state, for readers outside the state machine. Clones share it.
@@ -131,7 +145,7 @@ impl PublishedState {
 
 /// The replicated state, its position in the log, and its snapshots.
 pub(crate) struct StateMachine {
-    state: State,
+    state: Arc<dyn State>,
     applied: Option<LogId>,
     incomplete: IncompleteSet,
     /// Last applied entry that left no set incomplete. Snapshots and backups end here, so that their readers get all its parts from
@@ -147,17 +161,22 @@ pub(crate) struct StateMachine {
 }
 
 impl StateMachine {
-    /// Restores the newest usable snapshot in the data folder. openraft then applies the later entries from
-    /// `log`.
+    /// Restores the newest usable snapshot in the data folder, or begins with `empty`. openraft then applies the later
+    /// entries from `log`.
     ///
     /// # Errors
     /// Every readable snapshot ends before the log begins, or the folder cannot be read.
-    pub(crate) async fn open(data: &Path, log: &Log) -> Result<(Self, PublishedState), SnapshotError> {
+    pub(crate) async fn open(
+        data: &Path,
+        log: &Log,
+        empty: Arc<dyn State>,
+    ) -> Result<(Self, PublishedState), SnapshotError> {
         let folder = data.to_owned();
         let purged = log.purged();
         let offload = log.offload();
+        let like = empty.clone();
         let opened = offload
-            .run(move || SnapshotStore::open(&folder, purged, offload))
+            .run(move || SnapshotStore::open(&folder, purged, offload, like))
             .await;
         let (snapshots, restored) = opened.map_err(|source| SnapshotError::Io {
             path: data.to_owned(),
@@ -165,7 +184,7 @@ impl StateMachine {
             source,
         })??;
         let (state, meta) = restored.map_or_else(
-            || (State::new(), SnapshotMeta::default()),
+            || (empty, SnapshotMeta::default()),
             |restored| (restored.state, restored.meta),
         );
         let membership = Arc::new(meta.last_membership);
@@ -219,11 +238,11 @@ impl StateMachine {
             }
         }
         self.applied = Some(entry.log_id);
-        if self.incomplete.is_empty() || faults::seeded(Fault::SnapshotBetweenParts) {
+        if self.incomplete.is_empty() || regent_faults::seeded(Fault::SnapshotBetweenParts) {
             self.last_whole = self.applied;
         }
         let checkpoints = &self.published.0.checkpoints;
-        checkpoints.record_sets(index, &self.state);
+        checkpoints.record_sets(index, &*self.state);
         // A start must not be slow.
         if self.applied > self.publish_from {
             checkpoints.record_tables(index, &self.state, self.offload);
@@ -233,11 +252,13 @@ impl StateMachine {
 
     async fn install(&mut self, index: u64, changes: Bytes) -> Result<Installation, io::Error> {
         let result = if changes.len() <= MAX_PART_BYTES {
-            self.state.install(&changes)
+            unshared(&mut self.state).install(&changes)
         } else {
             // It may take seconds, in which the runtime must still answer heartbeats.
-            let mut state = self.state.clone();
-            let installed = self.offload.run(move || (state.install(&changes), state));
+            let mut state = self.state.copy();
+            let installed = self
+                .offload
+                .run(move || (unshared(&mut state).install(&changes), state));
             let (result, state) = installed.await?;
             self.state = state;
             result
@@ -260,8 +281,8 @@ impl StateMachine {
 
     /// Makes this node's records differ from the other nodes'.
     #[cfg(feature = "testing")]
-    pub(crate) fn corrupt(&mut self) {
-        self.state.corrupt();
+    pub(crate) fn corrupt(&mut self, state: Arc<dyn State>) {
+        self.state = state;
     }
 
     /// Publishes the state, then sends the responses.
@@ -330,7 +351,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let requested = self.published.0.snapshot_requested.swap(false, Relaxed);
         let newest = self.snapshots.newest();
         let behind = index_of(self.applied) - newest.map_or(0, |(meta, _)| index_of(meta.last_log_id));
-        let wanted = force || requested || is_due(&self.state, behind);
+        let wanted = force || requested || is_due(&*self.state, behind);
         if wanted {
             Some(self.get_snapshot_builder().await)
         } else {
@@ -385,7 +406,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
 /// Writes a snapshot of the state at the time of creation, while further entries are applied.
 pub(crate) struct SnapshotWriter {
-    state: State,
+    state: Arc<dyn State>,
     meta: SnapshotMeta,
     snapshots: SnapshotStore,
     offload: Offload,
@@ -399,7 +420,10 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
         let meta = self.meta.clone();
         let snapshots = self.snapshots.clone();
         let started = std::time::Instant::now();
-        let snapshot = self.offload.run(move || snapshots.write(&state, &meta)).await??;
+        let snapshot = self
+            .offload
+            .run(move || snapshots.write(&*state, &meta))
+            .await??;
         debug!(last = ?self.meta.last_log_id, elapsed = ?started.elapsed(), "wrote snapshot");
         metrics::histogram!("regent_raft_snapshot_seconds").record(started.elapsed());
         Ok(Snapshot {
@@ -407,6 +431,14 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
             snapshot,
         })
     }
+}
+
+/// Returns a state for changes. Copies it first if a reader has it.
+fn unshared(state: &mut Arc<dyn State>) -> &mut dyn State {
+    if Arc::get_mut(state).is_none() {
+        *state = state.copy();
+    }
+    Arc::get_mut(state).expect("a new copy is not shared")
 }
 
 fn index_of(last: Option<LogId>) -> u64 {

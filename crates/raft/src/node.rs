@@ -3,11 +3,12 @@
 //! The handle can be used as soon as the node is started. Until the cluster is formed and has a leader, reads
 //! and writes fail with `NoLeader` or `NoQuorum`.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use regent_state::{Leadership, Request};
+use regent_types::consensus::Leadership;
 use regent_types::{ClusterId, NodeId, Revision};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -24,16 +25,18 @@ use crate::propose::{Proposals, Proposed};
 use crate::read::Reads;
 use crate::snapshot::schedule;
 use crate::sockets::Stream;
+use crate::state::Rules;
 use crate::status::ClusterStatus;
 use crate::time::cluster_clock::ClusterClock;
 use crate::transport::channel::RequestError;
 use crate::transport::tunnel;
 use crate::transport::wire::{MAX_CALL, Request as PeerRequest, Response};
 
-/// Handle to a running node. Cheap to clone.
+/// Handle to a running node that replicates a state of type `S`. Cheap to clone.
 #[derive(Clone)]
-pub struct Node {
+pub struct Node<S> {
     pub(crate) parts: Arc<NodeParts>,
+    pub(crate) state: PhantomData<S>,
 }
 
 /// The parts of a running node.
@@ -47,7 +50,7 @@ pub(crate) struct NodeParts {
     pub(crate) service: Arc<dyn PeerService>,
 }
 
-impl std::fmt::Debug for Node {
+impl<S: Rules> std::fmt::Debug for Node<S> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Node")
             .field("id", &self.id())
@@ -55,7 +58,7 @@ impl std::fmt::Debug for Node {
     }
 }
 
-impl Node {
+impl<S: Rules> Node<S> {
     /// Returns the id of this node.
     pub fn id(&self) -> NodeId {
         self.parts.context.node
@@ -70,23 +73,39 @@ impl Node {
     ///
     /// # Errors
     /// Only after [`ProposeError::OutcomeUnknown`] can the operation have taken effect, or still do so.
-    pub async fn propose(&self, request: &Request, deadline: Instant) -> Result<Proposed, ProposeError> {
-        self.parts.proposals.propose(request, deadline).await
+    pub async fn propose(
+        &self,
+        request: &S::Request,
+        deadline: Instant,
+    ) -> Result<Proposed<S::Applied>, ProposeError> {
+        let body = self.view().state.encode_request(request).map_err(|error| {
+            tracing::debug!(%error, "failed to encode a request; it needs a higher feature level");
+            ProposeError::NeedsUpgrade(Vec::new())
+        })?;
+        let reply = self.parts.proposals.propose(body.into(), deadline).await?;
+        let applied = S::decode_applied(&reply.applied).map_err(|error| {
+            tracing::error!(%error, "failed to decode the result of a proposal; reporting its outcome as unknown");
+            ProposeError::OutcomeUnknown
+        })?;
+        Ok(Proposed {
+            revision: Revision(reply.revision),
+            applied,
+        })
     }
 
     /// Returns a view with all writes that any node acknowledged before this call (a linearizable read).
-    pub async fn read(&self, deadline: Instant) -> Result<Arc<View>, ReadError> {
-        self.parts.reads.read(deadline).await
+    pub async fn read(&self, deadline: Instant) -> Result<View<S>, ReadError> {
+        Ok(self.parts.reads.read(deadline).await?.typed())
     }
 
     /// Returns the state that this node has applied. It may be stale.
-    pub fn view(&self) -> Arc<View> {
-        self.parts.context.published.load()
+    pub fn view(&self) -> View<S> {
+        self.parts.context.published.load().typed()
     }
 
     /// Waits until this node has applied `revision`, and returns its view.
-    pub async fn wait_for(&self, revision: Revision, deadline: Instant) -> Result<Arc<View>, ReadError> {
-        self.parts.reads.wait_for(revision, deadline).await
+    pub async fn wait_for(&self, revision: Revision, deadline: Instant) -> Result<View<S>, ReadError> {
+        Ok(self.parts.reads.wait_for(revision, deadline).await?.typed())
     }
 
     /// Returns a receiver of the last applied revision. It changes after the view is available.
@@ -101,8 +120,9 @@ impl Node {
 
     /// Confirms with a quorum that this node still leads, for example before it renews a lease. Returns its
     /// leadership and a view with all writes that were acknowledged before this call.
-    pub async fn confirm(&self, deadline: Instant) -> Result<(Leadership, Arc<View>), ReadError> {
-        self.parts.reads.confirm(deadline).await
+    pub async fn confirm(&self, deadline: Instant) -> Result<(Leadership, View<S>), ReadError> {
+        let (leadership, view) = self.parts.reads.confirm(deadline).await?;
+        Ok((leadership, view.typed()))
     }
 
     /// Returns true if this node leads, and a quorum has confirmed that within the election timeout.
@@ -139,9 +159,8 @@ impl Node {
         self.parts.clock.log_now()
     }
 
-    /// Returns the offset between cluster time and log time that should be set with
-    /// [`regent_state::Operation::CorrectTime`], in milliseconds. Returns `None` if this node does not lead
-    /// or if no correction is necessary.
+    /// Returns the offset between cluster time and log time that the state should get, in milliseconds. Returns `None` if this
+    /// node does not lead, or if no correction is necessary.
     pub fn time_correction(&self) -> Option<i64> {
         self.parts.clock.time_correction()
     }
@@ -223,12 +242,12 @@ impl Node {
         self.parts.context.halt_reason()
     }
 
-    /// Changes a record on this node only, to test that this is detected.
+    /// Replaces the state on this node only, to test that this is detected.
     #[cfg(feature = "testing")]
-    pub async fn corrupt(&self) {
+    pub async fn corrupt(&self, state: S) {
         if let Some(raft) = self.parts.context.raft.get() {
             let corrupted = raft.with_state_machine(move |machine| {
-                machine.corrupt();
+                machine.corrupt(Arc::new(state));
                 Box::pin(std::future::ready(()))
             });
             let _ = corrupted.await;

@@ -8,7 +8,6 @@
 use std::fmt;
 
 use bytes::Bytes;
-use regent_state::faults;
 use serde::{Deserialize, Serialize};
 
 /// Maximum size of a part in bytes. Bounds what one entry adds to a replication request.
@@ -60,7 +59,11 @@ impl fmt::Debug for Part {
 
 /// Returns the parts of the change set with the hash `set`.
 pub(crate) fn split(set: u64, changes: Bytes) -> impl Iterator<Item = Part> {
-    split_at(faults::part_bytes().unwrap_or(MAX_PART_BYTES), set, changes)
+    split_at(
+        regent_faults::part_bytes().unwrap_or(MAX_PART_BYTES),
+        set,
+        changes,
+    )
 }
 
 fn split_at(part_bytes: usize, set: u64, mut changes: Bytes) -> impl Iterator<Item = Part> {

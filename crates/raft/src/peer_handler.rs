@@ -19,6 +19,7 @@ use crate::membership::manifest::IdentityReply;
 use crate::offload::Offload;
 use crate::propose::Proposals;
 use crate::read::Reads;
+use crate::state::State;
 use crate::transport::listener::{PeerHandler, wait_for_raft};
 use crate::transport::peers::AcceptedConnection;
 use crate::transport::tunnel::StreamHandler;
@@ -140,6 +141,10 @@ impl PeerHandler for NodePeerHandler {
 
     fn data(&self) -> &Path {
         &self.data
+    }
+
+    fn state(&self) -> Arc<dyn State> {
+        self.context.published.load().state.clone()
     }
 
     fn offload(&self) -> Offload {

@@ -9,13 +9,12 @@
 //! failures leave the outcome unknown. Refused proposals are retried until their deadline, because elections
 //! and leadership transfers are short.
 
-mod leader;
+pub(crate) mod leader;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use regent_state::{Applied, Request, decode_applied};
 use regent_types::{NodeId, Revision};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -27,7 +26,7 @@ use crate::time::cluster_clock::ClusterClock;
 use crate::time::system::millis;
 use crate::timing::HEARTBEAT_INTERVAL;
 use crate::transport::channel::RequestError;
-use crate::transport::wire::{ProposeReply, Request as PeerRequest, Response};
+use crate::transport::wire::{ProposeReply, Reply, Request as PeerRequest, Response};
 
 /// Maximum size of an encoded request in bytes. A session with a full manifest, or an agent's first report with several thousand
 /// sessions, stays below it. The changes of a request have no limit.
@@ -58,15 +57,15 @@ const DEPOSED_LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An acknowledged write.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Proposed {
+pub struct Proposed<A> {
     /// Revision of the operation.
     pub revision: Revision,
     /// Result of the operation. A rejection by a rule is also a result.
-    pub applied: Applied,
+    pub applied: A,
 }
 
 /// A queued proposal.
-struct PendingProposal {
+pub(crate) struct PendingProposal {
     body: Bytes,
     deadline: Instant,
     reply: oneshot::Sender<ProposeReply>,
@@ -127,17 +126,7 @@ impl Proposals {
     }
 
     /// See [`crate::Node::propose`].
-    pub(crate) async fn propose(
-        &self,
-        request: &Request,
-        deadline: Instant,
-    ) -> Result<Proposed, ProposeError> {
-        let level = self.context.published.load().state.feature_level();
-        let body = Bytes::from(
-            request
-                .encode(level)
-                .map_err(|_| ProposeError::NeedsUpgrade(Vec::new()))?,
-        );
+    pub(crate) async fn propose(&self, body: Bytes, deadline: Instant) -> Result<Reply, ProposeError> {
         if body.len() > MAX_PROPOSAL {
             return Err(ProposeError::TooLarge {
                 size: body.len(),
@@ -145,7 +134,7 @@ impl Proposals {
             });
         }
         let started = Instant::now();
-        let result = self.propose_encoded(body, deadline).await;
+        let result = self.propose_until_decided(body, deadline).await;
         metrics::histogram!("regent_raft_proposal_seconds").record(started.elapsed());
         let outcome = match &result {
             Ok(_) => "done",
@@ -162,7 +151,7 @@ impl Proposals {
         result
     }
 
-    async fn propose_encoded(&self, body: Bytes, deadline: Instant) -> Result<Proposed, ProposeError> {
+    async fn propose_until_decided(&self, body: Bytes, deadline: Instant) -> Result<Reply, ProposeError> {
         let context = &self.context;
         let mut leadership = context.leadership.subscribe();
         let mut rejected_without_quorum = false;
@@ -196,16 +185,7 @@ impl Proposals {
                     return Err(ProposeError::Busy);
                 }
                 match timeout_at(deadline, response).await {
-                    Ok(Ok(ProposeReply::Done(reply))) => {
-                        let applied = decode_applied(&reply.applied).map_err(|error| {
-                            tracing::error!(%error, "failed to decode the result of a proposal; reporting its outcome as unknown");
-                            ProposeError::OutcomeUnknown
-                        })?;
-                        return Ok(Proposed {
-                            revision: Revision(reply.revision),
-                            applied,
-                        });
-                    }
+                    Ok(Ok(ProposeReply::Done(reply))) => return Ok(reply),
                     Ok(Ok(ProposeReply::NotLeader)) => rejected_without_quorum = false,
                     Ok(Ok(ProposeReply::NoQuorum)) => rejected_without_quorum = true,
                     Ok(Ok(ProposeReply::Busy)) => return Err(ProposeError::Busy),
@@ -276,11 +256,11 @@ impl Proposals {
 }
 
 /// Processes both queues until the node stops.
-pub(crate) async fn run(proposals: Arc<Proposals>, queues: ProposalQueues) {
+pub(crate) async fn run(proposals: Arc<Proposals>, queues: ProposalQueues, lead: leader::Task) {
     let stop = proposals.context.stop.clone();
     tokio::select! {
         () = stop.cancelled() => {}
-        () = leader::run(&proposals, queues.local) => {}
+        () = lead(proposals.clone(), queues.local) => {}
         () = run_forward(&proposals.context, queues.forward) => {}
     }
 }

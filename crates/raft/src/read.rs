@@ -14,8 +14,8 @@ use std::time::Duration;
 use openraft::ReadPolicy;
 use openraft::error::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
-use regent_state::Leadership;
-use regent_state::faults::{self, Fault};
+use regent_faults::Fault;
+use regent_types::consensus::Leadership;
 use regent_types::{NodeId, Revision};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
@@ -52,16 +52,14 @@ impl Reads {
 
     /// See [`crate::Node::read`].
     pub(crate) async fn read(&self, deadline: Instant) -> Result<Arc<View>, ReadError> {
-        if faults::seeded(Fault::StaleRead) {
+        if regent_faults::seeded(Fault::StaleRead) {
             return Ok(self.context.published.load());
         }
         let index = self.read_index(deadline).await?.index;
         let view = self
             .wait_applied(deadline, |view| view.applied_index >= index)
             .await?;
-        #[cfg(feature = "testing")]
-        let view = self.context.disturbances.view_for_read(view);
-        Ok(view)
+        Ok(self.context.disturbances.view_for_read(view))
     }
 
     /// See [`crate::Node::confirm`].

@@ -23,7 +23,7 @@ mod store;
 const RECORDS_PER_ENTRY_UNDER_LOAD: u64 = 4;
 
 /// Returns whether a snapshot is due under load.
-pub(crate) fn is_due(state: &regent_state::State, entries_since_last: u64) -> bool {
+pub(crate) fn is_due(state: &dyn crate::State, entries_since_last: u64) -> bool {
     entries_since_last >= state.record_count() / RECORDS_PER_ENTRY_UNDER_LOAD
 }
 

@@ -2,6 +2,7 @@
 //! necessary, and starts openraft.
 
 use std::collections::BTreeMap;
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
@@ -21,38 +22,52 @@ use crate::health::{elections, slowness, watch as watchers};
 use crate::log::Log;
 use crate::machine::{Raft, StateMachine};
 use crate::membership::identity::{NodeIdentity, members_text};
-use crate::membership::identity_store;
 use crate::membership::identity_store::IdentityStore;
 use crate::membership::manifest::{ClusterManifest, IdentityRecord};
 use crate::membership::member_table::MemberTable;
-use crate::membership::{bootstrap, changes};
+use crate::membership::{bootstrap, changes, identity_store};
 use crate::node::{Node, NodeParts};
 use crate::options::Options;
 use crate::peer_handler::{NodePeerHandler, PeerService};
-use crate::propose::{self, Proposals};
+use crate::propose::{self, Proposals, leader};
 use crate::read::{self, Reads};
 use crate::snapshot::{erase, schedule};
 use crate::sockets::Port;
+use crate::state::{Rules, State};
 use crate::time::cluster_clock::ClusterClock;
 use crate::transport::listener;
 use crate::transport::network::NetworkFactory;
 use crate::transport::peers::Peers;
 
-impl Node {
+impl<S: Rules> Node<S> {
     /// Opens the data folder and the peer port, and starts the node in the background. Returns before the
     /// node has joined its cluster. [`Node::status`] reports the progress, and [`Node::failed`] a permanent
     /// failure.
-    ///
-    /// The future is boxed so that openraft is compiled in this crate, not in every crate that starts a node.
-    pub fn start(
-        options: Options,
-        service: Arc<dyn PeerService>,
-    ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(start(options, service))
+    pub async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Self, StartError> {
+        let lead: leader::Task = |proposals, queue| leader::run::<S>(proposals, queue).boxed();
+        Ok(Self {
+            parts: start_boxed(options, service, Arc::new(S::default()), lead).await?,
+            state: PhantomData,
+        })
     }
 }
 
-async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Node, StartError> {
+/// The future is boxed so that openraft is compiled in this crate, not in every crate that starts a node.
+fn start_boxed(
+    options: Options,
+    service: Arc<dyn PeerService>,
+    empty: Arc<dyn State>,
+    lead: leader::Task,
+) -> BoxFuture<'static, Result<Arc<NodeParts>, StartError>> {
+    start(options, service, empty, lead).boxed()
+}
+
+async fn start(
+    options: Options,
+    service: Arc<dyn PeerService>,
+    empty: Arc<dyn State>,
+    lead: leader::Task,
+) -> Result<Arc<NodeParts>, StartError> {
     // Check the settings before any file is changed. The name of the cluster is not known yet.
     raft_config("regent", &options.timing, &options.snapshots)
         .map_err(|e| StartError::Config(e.to_string()))?;
@@ -60,7 +75,7 @@ async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Node, 
     let log = options.storage.clone().open_log(&options.data).await?;
     let record = load_or_create_record(&log, &options).await?;
     let diverged_at = identity_store::diverged_at(&log)?;
-    let (machine, published) = StateMachine::open(&options.data, &log).await?;
+    let (machine, published) = StateMachine::open(&options.data, &log, empty).await?;
     let member_table = MemberTable::new(published.clone());
     let listener = listen(&options).await.map_err(StartError::Listen)?;
 
@@ -92,7 +107,6 @@ async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Node, 
         halt: watch::Sender::new(diverged_at.map(Halt::Diverged)),
         quorum_lost_since: Mutex::new(None),
         leader_lost_since: Mutex::new(None),
-        #[cfg(feature = "testing")]
         disturbances: crate::disturbances::Disturbances::default(),
         stop: stop.clone(),
         tasks: TaskTracker::new(),
@@ -130,7 +144,7 @@ async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Node, 
     let tasks = context.tasks.clone();
     // Boxed, so that tokio's code for a task is compiled once and not for each of these futures.
     tasks.spawn(listener::run(listener, identity, handler, tasks.clone(), stop).boxed());
-    tasks.spawn(propose::run(parts.proposals.clone(), proposal_queues).boxed());
+    tasks.spawn(propose::run(parts.proposals.clone(), proposal_queues, lead).boxed());
     tasks.spawn(read::run(context.clone(), read_queue).boxed());
     tasks.spawn(watchers::watch_quorum(context.clone(), clock.clone()).boxed());
     tasks.spawn(slowness::run(context.clone()).boxed());
@@ -152,7 +166,7 @@ async fn start(options: Options, service: Arc<dyn PeerService>) -> Result<Node, 
             }
         }
     });
-    Ok(Node { parts })
+    Ok(parts)
 }
 
 /// Returns the identity record of the data folder. Creates it if the folder is new.

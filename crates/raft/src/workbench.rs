@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
@@ -14,6 +15,7 @@ use crate::log::{Log, LogError, MemoryDisk, encode_entry};
 use crate::offload::Offload;
 use crate::parts::Part;
 use crate::snapshot::SnapshotStore;
+use crate::state::State;
 
 /// Node id of the leader in all entries.
 const NODE: u64 = 1;
@@ -168,9 +170,9 @@ impl Workbench {
 ///
 /// # Errors
 /// A node would also fail to start on this folder.
-pub async fn inspect(data: &Path) -> Result<LogContents, StartError> {
+pub async fn inspect(data: &Path, empty: Arc<dyn State>) -> Result<LogContents, StartError> {
     let mut bench = Workbench::open(data)?;
-    let (snapshots, _) = SnapshotStore::open(data, bench.log.purged(), Offload::Threads)?;
+    let (snapshots, _) = SnapshotStore::open(data, bench.log.purged(), Offload::Threads, empty)?;
     let newest = snapshots.newest().and_then(|(meta, _)| meta.last_log_id);
     let mut contents = bench
         .contents()

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use regent_raft::{Node, Proposed, ReadError, View};
+use regent_raft::ReadError;
 use regent_state::{Operation, Request};
 use regent_types::NodeId;
 use tokio_util::sync::CancellationToken;
@@ -22,6 +22,7 @@ use crate::problems::{NodeProblems, ProblemTracker};
 use crate::readiness::Readiness;
 use crate::relay::broker::StreamBroker;
 use crate::relay::clients::StreamClients;
+use crate::replica::{Node, Proposed, View};
 use crate::sign_in::Providers;
 use crate::stores::HomeStore;
 
@@ -76,7 +77,7 @@ impl AppState {
     }
 
     /// See [`ClusterHandle::read`].
-    pub(crate) async fn read(&self) -> Result<Arc<View>, ReadError> {
+    pub(crate) async fn read(&self) -> Result<View, ReadError> {
         self.parts.cluster.read().await
     }
 

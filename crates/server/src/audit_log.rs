@@ -12,7 +12,6 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use regent_raft::Node;
 use regent_state::{Event, EventId, State};
 use regent_types::Time;
 use serde_json::{Value, json};
@@ -23,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use crate::http::event_view::parse_event_id;
 use crate::http::view_in_event;
 use crate::problems::{NodeProblems, ProblemCode};
+use crate::replica::Node;
 
 /// Interval between batches. The state keeps the events of several seconds at the highest rate.
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);

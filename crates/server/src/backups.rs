@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_raft::Backup;
 use regent_types::Time;
 use tokio_util::sync::CancellationToken;
 
@@ -20,6 +19,7 @@ use crate::options::{BackupSchedule, millis};
 use crate::problems::{NodeProblems, ProblemCode};
 use crate::readiness::Readiness;
 use crate::recovery::encryption;
+use crate::replica::Backup;
 
 /// Maximum interval between checks of the directory. A backup is late by at most this much.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_mins(1);
@@ -144,7 +144,7 @@ async fn back_up_if_due(
     let node = cluster.id();
     let stop = stop.clone();
     let written = blocking(move || {
-        let name = format!("regent-{cluster_id}-{now:013}-{:016}", backup.revision().0);
+        let name = format!("regent-{cluster_id}-{now:013}-{:016}", backup.state.revision().0);
         let path = write(&directory, &name, &format!("node-{node}"), &backup, stop)?;
         let backups = list(&directory, &cluster_id)?;
         for old in backups.iter().rev().skip(keep) {

@@ -6,7 +6,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_raft::Node;
 use regent_state::record::{BrowserAccess, BrowserSettings, CertificateSource};
 use regent_tls::BrowserCertificate;
 use regent_types::Time;
@@ -16,6 +15,7 @@ use tokio::sync::watch;
 
 use crate::options::Options;
 use crate::problems::{NodeProblems, ProblemCode};
+use crate::replica::Node;
 use crate::session_domain::SessionDomain;
 
 /// Delay before settings that have failed are tried again.

@@ -9,13 +9,14 @@ use std::time::Duration;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use rand::RngExt;
-use regent_raft::{Node, ProposeError, Proposed, ReadError, View};
+use regent_raft::{ProposeError, ReadError};
 use regent_state::{Caller, Operation, Request, supported_level};
 use regent_types::{NodeId, Time};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::leader::client::LeaderClient;
+use crate::replica::{Node, Proposed, View};
 use crate::traces;
 
 /// Timeout of a read or write. Covers several leader elections.
@@ -71,7 +72,7 @@ impl ClusterHandle {
     }
 
     /// Returns a linearizable view, which contains every write acknowledged before the call.
-    pub(crate) async fn read(&self) -> Result<Arc<View>, ReadError> {
+    pub(crate) async fn read(&self) -> Result<View, ReadError> {
         let view = self.node.read(Instant::now() + REQUEST_DEADLINE).await?;
         self.progress.has_read.store(true, Ordering::SeqCst);
         Ok(view)

@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use regent_raft::Node;
 use regent_state::record::{CommandState, RenewedBy, Subject};
 use regent_state::{AnyRecord, Event, EventKind, State};
 use regent_types::{AgentId, CandidateId, LeaseName, Principal};
@@ -17,6 +16,7 @@ use crate::agents::registry::ConnectionRegistry;
 use crate::agents::work_watch::WorkWatch;
 use crate::event_cursor::{EventCursor, NewEvents};
 use crate::leases::waiters::LeaseWaiters;
+use crate::replica::Node;
 
 /// Dispatches events until `stop` is cancelled.
 pub(crate) async fn run(

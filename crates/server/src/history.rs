@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use regent_raft::Node;
 use regent_types::Time;
 use regent_types::cluster::MetricSample;
 use regent_types::session::SessionState;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
+
+use crate::replica::Node;
 
 /// Interval between samples. Each one takes a pass over all sessions and commands, as a scrape of `/metrics` does.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);

@@ -34,6 +34,7 @@ mod readiness;
 pub mod recovery;
 mod relay;
 mod renewal;
+pub mod replica;
 mod request;
 mod server;
 mod session_domain;
@@ -58,13 +59,13 @@ pub use trusted_proxies::TrustedProxies;
 
 #[cfg(feature = "testing")]
 #[doc(hidden)]
-pub use regent_state::faults::start_time_lapse;
+pub use regent_faults::start_time_lapse;
 
-/// Injects a fault into this process; see `regent_state::faults`.
+/// Injects a fault into this process; see `regent_faults`.
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub fn seed_fault(name: &str) -> Result<(), String> {
-    regent_state::faults::seed(Some(name.parse()?));
+    regent_faults::seed(name.parse()?);
     Ok(())
 }
 

@@ -14,7 +14,7 @@ use axum::extract::{FromRequest, FromRequestParts};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, Request, StatusCode, header};
 use bytes::Bytes;
-use regent_raft::{Proposed, ReadError, View};
+use regent_raft::ReadError;
 use regent_state::operation::AuditedRequest;
 use regent_state::{
     Caller, Idempotency, Operation, Outcome, Permission, Rejection, Request as Proposal, State, Stored,
@@ -24,12 +24,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use crate::api::body;
 use crate::api::error::{ApiError, Result, not_serving};
-use crate::api::idempotency;
 use crate::api::query::{Consistency, Read};
+use crate::api::{body, idempotency};
 use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
+use crate::replica::{Proposed, View};
 
 /// Time that a stale read with `min_index` waits for this node to catch up. It then reads from the cluster.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -41,7 +41,7 @@ pub(crate) struct ReadRequest {
 
 /// The state that a read returns, and its caller.
 pub(crate) struct ReadView {
-    pub(crate) view: Arc<View>,
+    pub(crate) view: View,
     /// The caller, with its role in this state.
     pub(crate) caller: AuthenticatedCaller,
     /// Whether to ask the leader for values that are not replicated.
@@ -96,7 +96,7 @@ impl ReadRequest {
 
     /// Returns a state with at least this revision. Waits for a node that lags. Does not wait for a revision
     /// that the cluster has not reached, because it belongs to another cluster or was never assigned.
-    async fn at_least(&self, index: Revision, consistency: Consistency) -> Result<Arc<View>> {
+    async fn at_least(&self, index: Revision, consistency: Consistency) -> Result<View> {
         if consistency == Consistency::Stale {
             match self
                 .app

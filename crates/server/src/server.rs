@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use regent_raft::{ClusterSecret, Node, SecretTooShort, Sockets, StartError, Storage, Tcp, Timing, Tls};
+use regent_raft::{ClusterSecret, SecretTooShort, Sockets, StartError, Storage, Tcp, Timing, Tls};
 use regent_types::AgentId;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -20,7 +20,6 @@ use crate::audit_log::AuditLog;
 use crate::auth::rate_limit::RequestLimiter;
 use crate::browser_access::BrowserEndpoint;
 use crate::cluster::ClusterHandle;
-use crate::dispatcher;
 use crate::history::{self, MetricHistory};
 use crate::leader::client::LeaderClient;
 use crate::leader::peer_service::RequestHandler;
@@ -36,10 +35,11 @@ use crate::readiness::Readiness;
 use crate::recovery::admin_token;
 use crate::relay::broker::StreamBroker;
 use crate::relay::clients::StreamClients;
+use crate::replica::Node;
 use crate::sign_in::Providers;
 use crate::stores::HomeStore;
 use crate::streams::client_checks;
-use crate::{backups, gateway, http, listener, renewal, status, timers};
+use crate::{backups, dispatcher, gateway, http, listener, renewal, status, timers};
 
 /// Interval at which [`Server::ready`] checks readiness, which depends on more than one event.
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(100);

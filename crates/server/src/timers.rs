@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use regent_raft::{ProposeError, View};
+use regent_raft::ProposeError;
 use regent_state::{DueOperation, Leadership, Outcome};
 use regent_types::Revision;
 use tokio::time::Instant;
@@ -27,6 +27,7 @@ use crate::app::AppState;
 use crate::cluster::{ClusterError, ClusterHandle};
 use crate::ids;
 use crate::leader::service::LeaderService;
+use crate::replica::View;
 
 /// Operations per pass. The next pass finds the remaining ones.
 const MAX_DUE: usize = 256;

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use regent_faults::Fault;
 use regent_types::level::Since;
 use regent_types::{
     AgentId, CommandId, Epoch, FencingToken, LeaseName, NodeId, Principal, ReplicaName, Revision, TokenId,
@@ -14,15 +15,13 @@ use regent_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::faults::{self, Fault};
 use crate::leases::queue;
 use crate::limits::{MAX_AGENTS, cut};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{self, Permission};
-use crate::record::Disk;
 use crate::record::{
-    Agent, Audience, Capabilities, Capacity, Connection, FolderIds, HomeState, Labels, Lease, RenewedBy,
-    Scheduling, SessionState, SetByOperator, Subject, Usage, WaiterLocation,
+    Agent, Audience, Capabilities, Capacity, Connection, Disk, FolderIds, HomeState, Labels, Lease,
+    RenewedBy, Scheduling, SessionState, SetByOperator, Subject, Usage, WaiterLocation,
 };
 use crate::sessions::exclusive::PreviousAgent;
 use crate::sessions::loss_policy::may_be_restored;
@@ -471,7 +470,7 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
     if token.is_some() {
         homes::saves::moves::agent_returned(txn, &op.agent);
     }
-    if is_other_boot && !faults::seeded(Fault::NotFoundTrusted) {
+    if is_other_boot && !regent_faults::seeded(Fault::NotFoundTrusted) {
         // A restarted machine cannot be told from a copy of one that still runs. A new data folder knows no earlier program.
         hosts::revoke_lease(
             txn,

@@ -5,11 +5,12 @@
 //!
 //! Rules change the [`Draft`] directly, and there is no rollback. So a failed evaluation consumes its draft.
 
+use regent_faults::Fault;
 use regent_panics::Panicked;
+pub use regent_types::consensus::EvaluationError;
 use regent_types::{Principal, Revision};
 
 use crate::actor::Actor;
-use crate::faults::{self, Fault};
 use crate::meta::{Caller, Idempotency, Meta};
 use crate::operation::{Operation, Request};
 use crate::outcome::{Applied, Outcome, Rejection};
@@ -37,17 +38,6 @@ pub struct Evaluation {
     pub encoded_result: Vec<u8>,
     /// Its encoded change set, for [`State::install`].
     pub changes: Vec<u8>,
-}
-
-/// Reason why an operation has no result.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum EvaluationError {
-    /// A record or the result has a value that the feature level of the cluster lacks.
-    #[error("the operation needs a higher feature level")]
-    NeedsUpgrade,
-    /// A rule has a bug. Contains the name of the operation; the panic hook has reported the details.
-    #[error("a rule has panicked in the operation {0}")]
-    Panicked(String),
 }
 
 impl Draft {
@@ -151,7 +141,7 @@ impl State {
                 .is_some_and(|user| recorded.revision.0 < user.id.0),
             Some(Principal::Agent(_)) | None => false,
         };
-        if is_former || faults::seeded(Fault::RetryAppliedTwice) {
+        if is_former || regent_faults::seeded(Fault::RetryAppliedTwice) {
             return None;
         }
         if recorded.body != given.body {
@@ -341,7 +331,7 @@ mod tests {
     #[test]
     fn panic_fails_one_evaluation() {
         let state = initialized();
-        let failed = evaluate(Draft::of(&state), put(faults::PANICKING_NAME));
+        let failed = evaluate(Draft::of(&state), put(crate::faults::PANICKING_NAME));
         assert_eq!(
             failed.unwrap_err(),
             EvaluationError::Panicked("PutTemplate".to_owned())

@@ -9,11 +9,11 @@
 
 use std::sync::Arc;
 
+use regent_faults::Fault;
 use regent_types::lease::{MAX_TTL_MS, MIN_TTL_DEV_MS};
 use regent_types::{AgentId, Epoch, FencingToken, LeaseName, Principal, ReplicaName, Revision};
 
 use crate::agents;
-use crate::faults::{self, Fault};
 use crate::limits::{MAX_LEASES, MAX_LEASES_EACH};
 use crate::meta::Leadership;
 use crate::outcome::{Applied, Outcome, Rejection};
@@ -199,7 +199,7 @@ pub(crate) fn expire(
     lapsed: &[(LeaseName, Revision, WaiterLocation)],
 ) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
-    if decided != txn.leadership && !faults::seeded(Fault::ForeignExpiry) {
+    if decided != txn.leadership && !regent_faults::seeded(Fault::ForeignExpiry) {
         return Err(Rejection::WrongLeadership);
     }
     let mut ended = 0;

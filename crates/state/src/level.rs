@@ -4,25 +4,13 @@
 //! encoded at the level of the cluster ([`regent_types::level`]). That level rises when all members support it. From then on,
 //! older versions refuse to start.
 
+pub use regent_types::consensus::UnsupportedLevel;
 pub use regent_types::level::FIRST_LEVEL;
 
 use crate::faults;
 
 /// Highest feature level that this version implements.
 pub(crate) const LATEST_LEVEL: u32 = 3;
-
-/// The cluster's feature level is higher than this program supports.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "the cluster is at feature level {cluster} and this program supports levels up to {supported}: use the version that \
-     its nodes run, or a later one"
-)]
-pub struct UnsupportedLevel {
-    /// Feature level of the cluster.
-    pub cluster: u32,
-    /// Highest feature level that this program supports.
-    pub supported: u32,
-}
 
 /// Returns the highest feature level that this program supports.
 pub fn supported_level() -> u32 {

@@ -1,5 +1,6 @@
 //! Everything that an evaluation needs besides its operation.
 
+pub use regent_types::consensus::{Leadership, Meta};
 use regent_types::{NodeId, TokenId};
 use serde::{Deserialize, Serialize};
 
@@ -19,22 +20,4 @@ pub struct Idempotency {
     pub key: [u8; 16],
     /// Hash of the body. The same key with another body is rejected.
     pub body: [u8; 16],
-}
-
-/// Identifies one leadership of the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-pub struct Leadership {
-    /// Raft term.
-    pub term: u64,
-    /// Leader of that term.
-    pub node: NodeId,
-}
-
-/// Circumstances of an evaluation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Meta {
-    /// Leadership that evaluates the operation.
-    pub leadership: Leadership,
-    /// Log time in milliseconds, set by the leader; see [`crate::State::log_time`].
-    pub at: u64,
 }

@@ -8,7 +8,6 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
-
 use regent_types::session::SessionState as StateKind;
 use regent_types::{
     AgentId, CandidateId, ClusterId, CommandId, Epoch, HomeId, LeaseName, Principal, Revision, SessionName,
@@ -24,8 +23,7 @@ use crate::record::{
 };
 use crate::store::events::Events;
 use crate::store::idempotency::RecordedResults;
-use crate::store::index::Indexes;
-use crate::store::index::SessionSummary;
+use crate::store::index::{Indexes, SessionSummary};
 use crate::store::share::RecentValues;
 use crate::store::tables::{Stored, Tables};
 
@@ -412,18 +410,5 @@ impl State {
     /// Returns the number of records in all tables, and of idempotency keys.
     pub fn record_count(&self) -> u64 {
         (self.tables.rows() + self.recorded.by_key.len()) as u64
-    }
-
-    /// Injects a fault: changes a record without a change set, as bad memory would.
-    #[cfg(feature = "testing")]
-    pub fn corrupt(&mut self) {
-        let mut template = self
-            .templates()
-            .values()
-            .next()
-            .expect("it has built-in ones")
-            .clone();
-        Arc::make_mut(&mut template).updated_at.0 += 1;
-        self.tables.insert(&template, &mut self.index);
     }
 }

@@ -10,6 +10,7 @@ pub mod browser_access;
 pub mod cidr;
 pub mod cluster;
 pub mod command;
+pub mod consensus;
 pub mod duration;
 pub mod event;
 pub mod exec;

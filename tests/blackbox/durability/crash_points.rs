@@ -444,7 +444,12 @@ async fn run_child(task: &str) {
                     Ok(mut log) => Ok(log.contents().await.unwrap()),
                     Err(error) => Err(anyhow::Error::from(error)),
                 },
-                _ => inspect(data).await.map_err(anyhow::Error::from),
+                _ => inspect(
+                    data,
+                    std::sync::Arc::new(regent_server::replica::Replica::default()),
+                )
+                .await
+                .map_err(anyhow::Error::from),
             };
             match contents {
                 Ok(contents) => {

@@ -73,7 +73,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts all nodes. They break the rule that `seeded_fault` names (see `regent_state::faults`).
+    /// Starts all nodes. They break the rule that `seeded_fault` names (see `regent_faults`).
     pub(crate) fn start(
         network: Network,
         folder: &Path,

@@ -41,7 +41,7 @@ pub(crate) struct RunOptions {
     pub(crate) min_rounds: u64,
     /// Rounds to repeat instead of those of the plan.
     pub(crate) rounds: Option<Vec<Round>>,
-    /// Rule that the nodes break on purpose (see `regent_state::faults`).
+    /// Rule that the nodes break on purpose (see `regent_faults`).
     pub(crate) seeded_fault: Option<&'static str>,
     /// Time within which all nodes must serve again after the last fault was healed.
     pub(crate) recovery_timeout: Duration,

@@ -55,7 +55,7 @@ targets! {
         regent_raft::fuzzing::log_value(bytes);
     }, regent_raft::fuzzing::log_records;
     log_mark: Binary, regent_raft::fuzzing::log_mark, seeds::marks;
-    snapshot: Binary, regent_raft::fuzzing::snapshot, seeds::snapshots;
+    snapshot: Binary, |bytes| regent_raft::fuzzing::snapshot(bytes, &regent_server::replica::Replica::default()), seeds::snapshots;
     state_records: Binary, |bytes| drop(regent_state::fuzzing::records(bytes)), seeds::records;
     peer_frame: Binary, regent_raft::fuzzing::peer_frame, regent_raft::fuzzing::peer_frames;
     operations: Binary, operations::apply, operations::seeds;

@@ -1,11 +1,12 @@
 //! Initial inputs that need a state.
 
+use regent_server::replica::Replica;
 use regent_state::State;
 
 use crate::operations;
 
 pub(crate) fn snapshots() -> Vec<Vec<u8>> {
-    regent_raft::fuzzing::snapshots(&operations::states())
+    regent_raft::fuzzing::snapshots(&Vec::from_iter(operations::states().into_iter().map(Replica)))
 }
 
 /// Returns the items of snapshots, without the leading version byte.

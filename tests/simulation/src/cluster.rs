@@ -8,7 +8,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use rand::RngExt;
 use rand::rngs::StdRng;
-use regent_raft::Node;
+use regent_server::replica::Node;
 use regent_server::{MemoryDisk, Options, Server, SnapshotPolicy};
 use regent_types::NodeId;
 

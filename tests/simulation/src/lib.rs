@@ -28,15 +28,15 @@ pub mod sockets;
 pub mod trace;
 pub mod verdict;
 
-/// Breaks a rule in this process. See `regent_state::faults`.
+/// Breaks a rule in this process. See `regent_faults`.
 ///
 /// # Errors
 /// Fails if the rule does not exist, or if this build does not have the feature `testing`.
 pub fn seed_fault(name: &str) -> Result<(), String> {
-    let fault: regent_state::faults::Fault = name.parse()?;
+    let fault: regent_faults::Fault = name.parse()?;
     #[cfg(feature = "testing")]
     {
-        regent_state::faults::seed(Some(fault));
+        regent_faults::seed(fault);
         Ok(())
     }
     #[cfg(not(feature = "testing"))]

@@ -127,7 +127,7 @@ pub fn run(plan: &Plan, trace: &Trace) -> std::io::Result<Report> {
     // Each change set has several parts then, so that faults hit between them.
     #[cfg(feature = "testing")]
     if plan.seed.is_multiple_of(4) && !matches!(plan.scenario, Scenario::Availability(_)) {
-        regent_state::faults::set_part_bytes(64);
+        regent_faults::set_part_bytes(64);
     }
     let mut rng = StdRng::seed_from_u64(plan.seed);
     let network = Network::new(rng.random(), trace.clone());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use regent_history::quota::Change;
 use regent_history::{Violation, effects, fencing, lease, quota, register, watch};
-use regent_raft::{Node, View};
+use regent_server::replica::{Node, View};
 use regent_state::AnyRecord;
 
 use crate::clients::agents::{AgentConfig, Target};

@@ -12,7 +12,7 @@ use std::io::{BufWriter, stdin, stdout};
 use std::iter::repeat_n;
 use std::path::Path;
 
-use regent_raft::Backup;
+use regent_server::replica::{Backup, Replica};
 use regent_state::Operation;
 use regent_state::operation::{CreateUser, JobResult, ReportJob, Upload};
 use regent_state::record::{Capabilities, Choices, HostLostPolicy, Quota, Role, Tags};
@@ -30,7 +30,7 @@ fn main() {
     let count: usize = count.expect("the argument is the number of sessions");
     // A backup has the format of a snapshot.
     let mut backup = Backup::read(Path::new("input"), stdin().lock()).expect("the input is a snapshot");
-    let mut builder = Builder::on(backup.state().clone());
+    let mut builder = Builder::on(backup.state.0.clone());
 
     let agent = fill_agent(&mut builder, count);
     let work = builder.state.home_work(&agent);
@@ -48,7 +48,7 @@ fn main() {
         builder.now += pause;
     }
 
-    *backup.state_mut() = builder.state;
+    backup.state = Replica(builder.state).into();
     let written = backup.write_to(BufWriter::new(stdout().lock()));
     written.expect("the output can be written");
 }

@@ -113,7 +113,7 @@ async fn write_files(args: &InitArgs, layout: &Layout, plan: &Plan) -> anyhow::R
         let kept = keep_agent_if_known(&args.machine, layout, &origin.backup, former_agent)?;
         name = origin
             .backup
-            .state()
+            .state
             .name_for_machine(&name, kept.as_deref().and_then(hash_of).as_ref());
         kept
     } else {
@@ -166,7 +166,7 @@ fn read_origin(args: &InitArgs) -> anyhow::Result<Option<Origin>> {
     let key = crate::recovery::read_key(key_file)?;
     let file = input::open(path).with_context(|| format!("cannot open {}", path.display()))?;
     let backup = encryption::read(path, file, Some(&key))?;
-    let keyring = backup.state().keyring().cloned();
+    let keyring = backup.state.keyring().cloned();
     let keyring = keyring.context(
         "the nodes of that cluster did not issue their own certificates: use `regent cluster restore`",
     )?;
@@ -183,7 +183,7 @@ fn keep_agent_if_known(
     let Some(token) = token else {
         return Ok(None);
     };
-    if hash_of(&token).is_some_and(|hash| backup.state().token_by_hash(&hash).is_some()) {
+    if hash_of(&token).is_some_and(|hash| backup.state.token_by_hash(&hash).is_some()) {
         return Ok(Some(token));
     }
     options.require_set_aside(

@@ -115,7 +115,8 @@ impl Monitor {
             revision: view.revision,
             log_now,
             wall_ms,
-            clock_offset_ms: signed(wall_ms) - signed(view.state.cluster_time(log_now)),
+            clock_offset_ms: signed(wall_ms)
+                - signed(log_now.saturating_add_signed(view.state.time_offset())),
             wrong_clocks: self.clock.wrong_clocks(),
             checkpoints: context.published.checkpoints(),
             syncs: context.log.sync_times(),

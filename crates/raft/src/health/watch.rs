@@ -11,8 +11,8 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::metrics::RaftMetrics;
 use parking_lot::Mutex;
-use regent_state::Leadership;
 use regent_types::NodeId;
+use regent_types::consensus::Leadership;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use openraft::storage::IOFlushed;
-use regent_state::faults::{self, Fault};
+use regent_faults::Fault;
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tracing::{error, info};
@@ -119,7 +119,7 @@ pub(super) fn run(core: &Arc<LogCore>, mut queue: mpsc::Receiver<WriteRequest>, 
             .any(|request| matches!(request, WriteRequest::Purge(_)));
         if !batch.is_empty() {
             let mut written = write_batch(core, &mut state, batch);
-            if faults::seeded(Fault::AcknowledgedBeforeSynced) {
+            if regent_faults::seeded(Fault::AcknowledgedBeforeSynced) {
                 // Hardly any crash would fall between the response to a client and the sync of the same batch.
                 batches += 1;
                 written.must_sync &= batches.is_multiple_of(64);
@@ -200,7 +200,7 @@ fn write_batch(core: &LogCore, state: &mut EngineState, batch: Vec<WriteRequest>
         }
         completions.extend(request.into_completion());
     }
-    if faults::seeded(Fault::AcknowledgedBeforeSynced) {
+    if regent_faults::seeded(Fault::AcknowledgedBeforeSynced) {
         for completion in completions.drain(..) {
             completion.complete(Ok(()));
         }
@@ -323,7 +323,7 @@ fn write_one(
     match request {
         WriteRequest::Append { .. } | WriteRequest::Rewrite(_) => Ok(()),
         WriteRequest::Vote { vote, .. } => {
-            if faults::seeded(Fault::VoteNotPersisted) {
+            if regent_faults::seeded(Fault::VoteNotPersisted) {
                 return Ok(());
             }
             engine.put(VOTE, &record::encode_value(&formats::Vote::from(*vote)))?;

@@ -8,10 +8,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use regent_state::State;
 
 use crate::health::digest::{Checkpoint, Checkpoints};
 use crate::offload::Offload;
+use crate::state::State;
 
 /// Distance between digests of the change sets, in log entries.
 const SETS_INTERVAL: u64 = 64;
@@ -37,7 +37,7 @@ impl CheckpointLog {
     }
 
     /// Records the digest of the change sets, if this index has one.
-    pub(super) fn record_sets(&self, index: u64, state: &State) {
+    pub(super) fn record_sets(&self, index: u64, state: &dyn State) {
         if index.is_multiple_of(SETS_INTERVAL) {
             let digest = state.digest();
             push(
@@ -49,7 +49,7 @@ impl CheckpointLog {
     }
 
     /// Begins to compute the digest of the tables, if this index has one.
-    pub(super) fn record_tables(&self, index: u64, state: &State, offload: Offload) {
+    pub(super) fn record_tables(&self, index: u64, state: &Arc<dyn State>, offload: Offload) {
         if index == 0 || !index.is_multiple_of(MIN_TABLES_INTERVAL) {
             return;
         }

@@ -15,21 +15,24 @@ use openraft::raft::{
 };
 use openraft::storage::RaftLogStorage;
 use openraft::testing::log::{StoreBuilder, Suite};
-use regent_state::operation::{CreateUser, InitCluster, PutTemplate};
-use regent_state::record::{Manifest, Needs, Quota, Role, TemplateSettings};
-use regent_state::{Caller, Draft, Leadership, Meta, Operation, Request};
-use regent_types::{ClusterId, NodeId, TemplateName, UserName};
+use regent_types::consensus::{Leadership, Meta};
 use tempfile::TempDir;
 
 use super::*;
 use crate::config::{Member, SnapshotPolicy, Vote, raft_config};
 use crate::log::MemoryDisk;
+use crate::names::{Names, Request};
 use crate::parts::Part;
+use crate::state::Rules as _;
 use crate::timing::Timing;
 
 async fn open(log: Log, data: &Path) -> (Log, StateMachine, PublishedState) {
-    let (machine, published) = StateMachine::open(data, &log).await.unwrap();
+    let (machine, published) = StateMachine::open(data, &log, empty()).await.unwrap();
     (log, machine, published)
+}
+
+pub(crate) fn empty() -> Arc<dyn State> {
+    Arc::new(Names::default())
 }
 
 fn in_memory(disk: &MemoryDisk) -> Log {
@@ -67,21 +70,8 @@ async fn openraft_test_suite_passes_in_memory() {
     Suite::test_all(InMemory).await.unwrap();
 }
 
-/// Returns a request. The first one (`number` 1) initializes the cluster. The others create a template with
-/// `len` bytes of data that compresses poorly.
+/// Returns a request that creates a name with `len` bytes of data that compresses poorly.
 pub(crate) fn request(number: u64, len: usize) -> Request {
-    if number == 1 {
-        return Request {
-            caller: Caller::Node(NodeId(1)),
-            idempotency: None,
-            operation: Operation::InitCluster(InitCluster {
-                cluster_id: ClusterId::new("test").unwrap(),
-                admin: UserName::new("admin").unwrap(),
-                password_hash: None,
-                token: None,
-            }),
-        };
-    }
     let mut text = format!("{{\"n\":{number},\"x\":\"");
     let mut seed = number.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1;
     while text.len() < len {
@@ -91,22 +81,7 @@ pub(crate) fn request(number: u64, len: usize) -> Request {
         write!(text, "{seed:016x}").expect("writing to a String cannot fail");
     }
     text.push_str("\"}");
-    Request {
-        caller: Caller::Node(NodeId(1)),
-        idempotency: None,
-        operation: Operation::PutTemplate(Box::new(PutTemplate {
-            name: TemplateName::new(format!("t{number}")).unwrap(),
-            manifest: Manifest {
-                text: text.into(),
-                needs: Needs::default(),
-            },
-            cpu: 100,
-            memory: 1 << 20,
-            create_only: false,
-            if_match: None,
-            settings: TemplateSettings::default(),
-        })),
-    }
+    Request::Create(format!("t{number}"), text)
 }
 
 /// Returns the change sets of all requests, in order.
@@ -115,13 +90,13 @@ fn sets(len: usize) -> impl Iterator<Item = Part> {
 }
 
 fn sets_of(requests: impl IntoIterator<Item = Request>) -> impl Iterator<Item = Part> {
-    let mut draft = Some(Draft::of(&State::new()));
+    let mut draft = Some(Names::default());
     (1..).zip(requests).map(move |(number, request)| {
         let meta = Meta {
             leadership: Leadership::default(),
             at: 1_000 + number,
         };
-        let (next, evaluation) = draft.take().unwrap().evaluate(&meta, &request).unwrap();
+        let (next, evaluation) = Names::evaluate(draft.take().unwrap(), &meta, &request).unwrap();
         draft = Some(next);
         Part::whole(evaluation.changes)
     })
@@ -210,15 +185,7 @@ async fn large_set_takes_effect_with_its_last_part() {
     let _alone = crate::log::ONE_SLED.lock().await;
     let (_data, _log, mut machine) = OnDisk.build().await.unwrap();
     let init = request(1, 0);
-    let large = Request {
-        operation: Operation::CreateUser(CreateUser {
-            name: UserName::new("large").unwrap(),
-            password_hash: Some("x".repeat(2 * MAX_PART_BYTES)),
-            role: Role::User,
-            quota: Quota::default(),
-        }),
-        ..init.clone()
-    };
+    let large = Request::Create("large".to_owned(), "x".repeat(2 * MAX_PART_BYTES));
     let parts = sets_of([init, large]);
     let parts = parts.flat_map(|whole| crate::parts::split(0, whole.body));
     let mut log: Vec<_> = (1..)
@@ -272,7 +239,7 @@ async fn snapshot_and_backup_end_before_an_incomplete_set() {
     apply(&mut machine, halves().into_iter().take(1)).await.unwrap();
     let view = published.load();
     assert_eq!((view.applied_index, view.revision), (2, Revision(1)));
-    assert_eq!(view.backup().meta.last_log_id.unwrap().index, 1);
+    assert_eq!(view.typed::<Names>().backup().meta.last_log_id.unwrap().index, 1);
     machine
         .get_snapshot_builder()
         .await
@@ -336,7 +303,7 @@ async fn startup_uses_newest_snapshot_and_refuses_a_gap() {
     })
     .await
     .unwrap();
-    let Err(refused) = StateMachine::open(data.path(), &log).await.map(drop) else {
+    let Err(refused) = StateMachine::open(data.path(), &log, empty()).await.map(drop) else {
         panic!("entries 21 to 25 are missing");
     };
     assert!(

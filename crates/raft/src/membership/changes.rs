@@ -19,6 +19,7 @@ use crate::context::NodeContext;
 use crate::error::ChangeError;
 use crate::health::monitor::{Monitor, exchange_reports};
 use crate::node::Node;
+use crate::state::Rules;
 use crate::timing::REPORT_INTERVAL;
 
 /// The Raft membership as seen by the leader.
@@ -34,7 +35,7 @@ pub struct RaftMembership {
     pub behind: BTreeMap<NodeId, u64>,
 }
 
-impl Node {
+impl<S: Rules> Node<S> {
     /// Returns the Raft membership, or `None` if this node does not lead.
     pub fn raft_membership(&self) -> Option<RaftMembership> {
         let raft = self.parts.context.raft.get()?;

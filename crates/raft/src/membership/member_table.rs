@@ -47,7 +47,7 @@ impl MemberTable {
     #[cfg(test)]
     pub(crate) fn empty(applied: u64) -> Self {
         Self::new(PublishedState::new(crate::machine::View {
-            state: regent_state::State::new(),
+            state: Arc::new(crate::names::Names::default()),
             revision: Revision(applied),
             applied_index: applied,
             last: None,
@@ -84,9 +84,9 @@ impl MemberTable {
     /// Returns the status of a node, and the revision of the state that it is based on.
     pub(crate) fn status(&self, node: NodeId) -> (MembershipStatus, Revision) {
         let view = self.published.load();
-        let status = match view.state.member(&node) {
+        let status = match view.state.members().iter().find(|member| member.id == node) {
             None => MembershipStatus::Unknown,
-            Some(member) if member.is_live() || self.may_be_raft_member(node) => {
+            Some(member) if member.is_live || self.may_be_raft_member(node) => {
                 MembershipStatus::Member(Incarnation(member.incarnation))
             }
             Some(_) => MembershipStatus::Removed,
@@ -104,13 +104,18 @@ impl MemberTable {
     /// Returns the peer address of a node in the replicated member table.
     pub(crate) fn address(&self, node: NodeId) -> Option<String> {
         let view = self.published.load();
-        view.state.member(&node).map(|member| member.peer.clone())
+        let member = view
+            .state
+            .members()
+            .into_iter()
+            .find(|member| member.id == node)?;
+        Some(member.peer.to_owned())
     }
 
     /// Returns the members in the replicated member table, without removed ones.
     pub(crate) fn members(&self) -> Vec<NodeId> {
         let view = self.published.load();
-        let live = view.state.members().values().filter(|member| member.is_live());
+        let live = view.state.members().into_iter().filter(|member| member.is_live);
         live.map(|member| member.id).collect()
     }
 }

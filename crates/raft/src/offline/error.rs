@@ -3,7 +3,6 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use regent_state::RestoreError;
 use regent_types::NodeId;
 
 use crate::folder::FolderError;
@@ -47,9 +46,6 @@ pub enum OfflineError {
         /// Cluster of the second folder.
         there: String,
     },
-    /// The state cannot be restored into a new cluster.
-    #[error(transparent)]
-    State(#[from] RestoreError),
     /// The backup or a snapshot cannot be read.
     #[error(transparent)]
     Snapshot(#[from] SnapshotError),

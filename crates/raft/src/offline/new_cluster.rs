@@ -9,20 +9,20 @@ use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use openraft::storage::RaftLogStorage;
-use regent_state::record::RecoveryKey;
-use regent_state::{KeptTokens, RestorePlan, State, Summary};
-use regent_types::keys::Keyring;
-use regent_types::{ClusterId, NodeId, Revision, TokenId};
+use regent_types::{ClusterId, NodeId};
 
 use super::error::{OfflineError, failed};
+use crate::backup::Backup;
 use crate::config::{LeaderId, LogId, Member, SnapshotMeta, StoredMembership, Vote};
 use crate::log::Log;
 use crate::membership::identity_store;
 use crate::membership::manifest::{ClusterManifest, IdentityRecord, ManifestMember, new_cluster_id};
 use crate::offload::Offload;
 use crate::snapshot::SnapshotStore;
+use crate::state::State;
 
 /// Permissions of data folders: only the owner has access.
 pub(super) fn private() -> Permissions {
@@ -42,44 +42,41 @@ pub struct FirstMember {
     pub http: String,
 }
 
-/// Options for restoring a state into a new cluster.
-#[derive(Debug, Clone)]
-pub struct RestoreOptions {
-    /// Current wall clock in milliseconds since the Unix epoch.
-    pub at: u64,
-    /// Revisions of the new cluster start above this one. Needed only after a restore with a clock that was
-    /// ahead.
-    pub above: Revision,
-    /// API tokens that stay valid.
-    pub kept_tokens: KeptTokens,
-    /// True for a backup, whose accounts an admin must confirm.
-    pub is_backup: bool,
-    /// The operator confirms that no process acts on a lease of the old cluster. New leases can then be
-    /// granted without waiting.
-    pub old_cluster_is_dead: bool,
-    /// Token of a new administrator: its id and the SHA-256 hash of its secret.
-    pub admin_token: Option<(TokenId, [u8; 32])>,
-    /// Recovery key that the operator has passed. Used if the state is from before the first store.
-    pub recovery_key: Option<RecoveryKey>,
+/// A cluster that has its ids, but no data folder yet.
+#[derive(Debug)]
+pub struct NewCluster {
+    /// Id of the cluster.
+    pub id: ClusterId,
+    founder: FirstMember,
+    record: IdentityRecord,
 }
 
-/// A new cluster that was created by a restore or a recovery.
-#[derive(Debug, Clone)]
-pub struct RestoredCluster {
-    /// Id of the new cluster.
-    pub cluster: ClusterId,
-    /// Id of the cluster that the state comes from.
-    pub former: ClusterId,
-    /// First revision of the new cluster.
-    pub revision: Revision,
-    /// Summary of the restored state.
-    pub content: Summary,
-    /// The CA, if the nodes issue their own certificates. The new node needs it before it can start.
-    pub keyring: Option<Keyring>,
+impl NewCluster {
+    /// Chooses the ids. Fails if the folder of the first member is not empty.
+    pub fn plan(founder: &FirstMember) -> Result<Self, OfflineError> {
+        check_target(&founder.data)?;
+        let id = new_cluster_id();
+        Ok(Self {
+            id: ClusterId::new(&id).expect("hexadecimal digits are a valid cluster id"),
+            founder: founder.clone(),
+            record: identity_record(founder, id),
+        })
+    }
+
+    /// Returns the random name of the first member's data folder.
+    pub fn incarnation(&self) -> [u8; 16] {
+        self.record.incarnation.0
+    }
+
+    /// Creates the data folder with `state`. Its log continues after that of `former`. After an error, no new folder exists.
+    pub async fn create<S>(&self, state: Arc<dyn State>, former: &Backup<S>) -> Result<(), OfflineError> {
+        let start = first_log_id(&self.founder, former.meta.last_log_id, former.voted);
+        create(&self.founder, &self.record, state, start).await
+    }
 }
 
 /// Returns an error if the folder is not empty.
-pub(super) fn check_target(data: &Path) -> Result<(), OfflineError> {
+fn check_target(data: &Path) -> Result<(), OfflineError> {
     match fs::read_dir(data) {
         Ok(mut items) => match items.next() {
             None => Ok(()),
@@ -90,15 +87,12 @@ pub(super) fn check_target(data: &Path) -> Result<(), OfflineError> {
     }
 }
 
-/// Creates a new cluster from `state`. `last` is the last log entry in the state, and `voted` the highest
-/// term of any known vote.
-pub(super) async fn create(
+async fn create(
     founder: &FirstMember,
-    terms: &RestoreOptions,
-    state: &State,
-    last: Option<LogId>,
-    voted: u64,
-) -> Result<RestoredCluster, OfflineError> {
+    record: &IdentityRecord,
+    state: Arc<dyn State>,
+    start: LogId,
+) -> Result<(), OfflineError> {
     let parent = match founder.data.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
         Some(_) | None => Path::new("."),
@@ -110,34 +104,13 @@ pub(super) async fn create(
         .tempdir_in(parent)
         .map_err(failed(parent, "cannot create a temporary folder"))?;
 
-    let record = identity_record(founder);
-    let manifest = record
-        .manifest
-        .as_ref()
-        .expect("the record was created with a manifest");
-    let cluster = ClusterId::new(&manifest.cluster).expect("hexadecimal digits are a valid cluster id");
-    let start = first_log_id(founder, last, voted);
-    let state = state.restored_as(&RestorePlan {
-        cluster: cluster.clone(),
-        node: founder.node,
-        incarnation: record.incarnation.0,
-        peer: founder.peer.clone(),
-        http: founder.http.clone(),
-        at: terms.at,
-        above: terms.above,
-        kept_tokens: terms.kept_tokens,
-        is_backup: terms.is_backup,
-        old_cluster_is_dead: terms.old_cluster_is_dead,
-        admin_token: terms.admin_token.clone(),
-        recovery_key: terms.recovery_key.clone(),
-    })?;
     let meta = SnapshotMeta {
         last_log_id: Some(start),
         last_membership: StoredMembership::new(Some(start), membership(founder)),
     };
-    let (snapshots, _) = SnapshotStore::open(temporary.path(), None, Offload::Threads)?;
-    snapshots.write(&state, &meta)?;
-    write_log(founder, temporary.path(), start.leader_id.term, &record).await?;
+    let (snapshots, _) = SnapshotStore::open(temporary.path(), None, Offload::Threads, state.clone())?;
+    snapshots.write(&*state, &meta)?;
+    write_log(founder, temporary.path(), start.leader_id.term, record).await?;
 
     sync_all(temporary.path()).map_err(failed(temporary.path(), "cannot sync the new folder"))?;
     // The operating system only allows this if the target is missing or an empty folder.
@@ -147,15 +120,7 @@ pub(super) async fn create(
     drop(temporary.keep());
     File::open(parent)
         .and_then(|parent| parent.sync_all())
-        .map_err(failed(parent, "cannot sync the folder"))?;
-    let restored = state.restored().expect("the state was just restored");
-    Ok(RestoredCluster {
-        cluster,
-        former: restored.from[0].clone(),
-        revision: restored.revision,
-        content: state.summary(),
-        keyring: state.keyring().cloned(),
-    })
+        .map_err(failed(parent, "cannot sync the folder"))
 }
 
 /// Returns the log id at which the new cluster starts: after all old entries, in a new term.
@@ -171,7 +136,7 @@ fn first_log_id(founder: &FirstMember, last: Option<LogId>, voted: u64) -> LogId
 }
 
 /// Returns the identity of the only member of a new cluster.
-fn identity_record(founder: &FirstMember) -> IdentityRecord {
+fn identity_record(founder: &FirstMember, cluster: String) -> IdentityRecord {
     let record = IdentityRecord::new(founder.node);
     let listed = ManifestMember {
         incarnation: record.incarnation,
@@ -179,7 +144,7 @@ fn identity_record(founder: &FirstMember) -> IdentityRecord {
     };
     IdentityRecord {
         manifest: Some(ClusterManifest {
-            cluster: new_cluster_id(),
+            cluster,
             members: BTreeMap::from([(founder.node.0, listed)]),
         }),
         ..record

@@ -5,23 +5,24 @@
 //! starting node does, so all damage that would stop a node is detected here as well.
 
 use std::collections::BTreeSet;
-use std::fmt;
-use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, fs};
 
 use futures::StreamExt;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
-use regent_state::State;
 use regent_types::{NodeId, Revision};
 
 use super::error::{OfflineError, failed};
-use super::new_cluster::{self, FirstMember, RestoreOptions, RestoredCluster, private};
-use crate::config::{LogId, Vote};
+use super::new_cluster::private;
+use crate::backup::Backup;
+use crate::config::{LogId, SnapshotMeta, Vote};
 use crate::folder::{DataFolder, has_log};
 use crate::log::Log;
 use crate::machine::StateMachine;
 use crate::membership::identity_store;
 use crate::membership::manifest::IdentityRecord;
+use crate::state::{State, typed};
 
 /// Files and folders of a data folder that are copied.
 const COPIED_ITEMS: [&str; 3] = ["log", "log.mark", "snapshots"];
@@ -79,16 +80,16 @@ pub struct RecoveryCandidate {
     /// Voters of the Raft membership. There are two sets during a membership change; a commit then needs a
     /// majority of each.
     pub voters: Vec<BTreeSet<NodeId>>,
-    pub(super) state: State,
-    pub(super) last_id: Option<LogId>,
+    state: Arc<dyn State>,
+    last_id: Option<LogId>,
 }
 
 impl RecoveryCandidate {
-    /// Reads the data folder of a node. Temporarily copies it to `scratch`.
+    /// Reads the data folder of a node. Temporarily copies it to `scratch`. `empty` is the state before the first entry.
     ///
     /// # Errors
     /// The folder is in use, does not belong to a node, or is damaged.
-    pub async fn inspect(data: &Path, scratch: &Path) -> Result<Self, OfflineError> {
+    pub async fn inspect(data: &Path, scratch: &Path, empty: Arc<dyn State>) -> Result<Self, OfflineError> {
         if !has_log(data) {
             return Err(OfflineError::NoData(data.to_owned()));
         }
@@ -105,14 +106,19 @@ impl RecoveryCandidate {
         }
         let mut log = Log::on_disk(copy.path())?;
         let mut ended = log.ended();
-        let survivor = Self::read(data, copy.path(), &mut log).await;
+        let survivor = Self::read(data, copy.path(), &mut log, empty).await;
         drop(log);
         // `changed` fails once the log is closed. Only one log may be open at a time.
         let _ = ended.changed().await;
         survivor
     }
 
-    async fn read(data: &Path, copy: &Path, log: &mut Log) -> Result<Self, OfflineError> {
+    async fn read(
+        data: &Path,
+        copy: &Path,
+        log: &mut Log,
+        empty: Arc<dyn State>,
+    ) -> Result<Self, OfflineError> {
         let replay = |source| OfflineError::Replay {
             path: data.to_owned(),
             source,
@@ -123,7 +129,7 @@ impl RecoveryCandidate {
         let vote: Option<Vote> = log.read_vote().await.map_err(replay)?;
         let last_id = log.get_log_state().await.map_err(replay)?.last_log_id;
         let committed = log.read_committed().await.map_err(replay)?;
-        let (mut machine, published) = StateMachine::open(copy, log).await?;
+        let (mut machine, published) = StateMachine::open(copy, log, empty).await?;
         let (snapshot, _) = machine.applied_state().await.map_err(replay)?;
         let next = snapshot.map_or(0, |last| last.index + 1);
         let entries = log.entries_stream(next..u64::MAX).await;
@@ -269,20 +275,17 @@ impl RecoveryCandidates {
         losses
     }
 
-    /// Creates the new cluster.
-    ///
-    /// # Errors
-    /// The target folder is not empty, or a file operation failed. No new folder is created.
-    pub async fn recover(
-        &self,
-        founder: &FirstMember,
-        terms: &RestoreOptions,
-    ) -> Result<RestoredCluster, OfflineError> {
-        new_cluster::check_target(&founder.data)?;
-        let voted = self.all.iter().filter_map(|survivor| survivor.vote);
-        let voted = voted.map(|(term, _)| term).max().unwrap_or(0);
-        let chosen = self.chosen();
-        new_cluster::create(founder, terms, &chosen.state, chosen.last_id, voted).await
+    /// Returns the state of the chosen folder, with the type with which it was inspected.
+    pub fn backup<S: State>(&self) -> Backup<S> {
+        let votes = self.all.iter().filter_map(|survivor| survivor.vote);
+        Backup {
+            state: typed(self.chosen().state.clone()),
+            meta: SnapshotMeta {
+                last_log_id: self.chosen().last_id,
+                ..SnapshotMeta::default()
+            },
+            voted: votes.map(|(term, _)| term).max().unwrap_or(0),
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
-use regent_types::{ClusterId, NodeId, Revision, TemplateName};
+use regent_types::{NodeId, Revision};
 use tempfile::TempDir;
 
 use super::*;
@@ -15,9 +15,10 @@ use crate::config::{Entry, LeaderId, LogId, Member, Payload, TypeConfig, Vote};
 use crate::folder::DataFolder;
 use crate::log::{Log, LogError, ONE_SLED};
 use crate::machine::StateMachine;
-use crate::machine::tests::entries;
+use crate::machine::tests::{empty, entries};
 use crate::membership::identity_store;
 use crate::membership::manifest::{ClusterManifest, IdentityRecord, Incarnation, ManifestMember};
+use crate::names::Names;
 
 /// Data folder of a stopped node.
 struct Left {
@@ -54,7 +55,7 @@ impl Left {
 
     async fn inspect(&self) -> Result<RecoveryCandidate, OfflineError> {
         let scratch = tempfile::tempdir().unwrap();
-        let survivor = RecoveryCandidate::inspect(self.data.path(), scratch.path()).await;
+        let survivor = RecoveryCandidate::inspect(self.data.path(), scratch.path(), empty()).await;
         assert_eq!(
             fs::read_dir(scratch.path()).unwrap().count(),
             0,
@@ -76,7 +77,7 @@ async fn close(log: Log) {
     let _ = ended.changed().await;
 }
 
-/// Returns a membership entry with three voters, followed by writes. The first write initializes the cluster.
+/// Returns a membership entry with three voters, followed by writes.
 fn written(term: u64, until: u64) -> Vec<Entry> {
     let mut entries = vec![members(term, 0)];
     entries.extend(
@@ -119,16 +120,10 @@ fn founder(data: &Path) -> FirstMember {
     }
 }
 
-fn terms() -> RestoreOptions {
-    RestoreOptions {
-        at: 1_800_000_000_000,
-        above: Revision(0),
-        kept_tokens: regent_state::KeptTokens::None,
-        is_backup: false,
-        old_cluster_is_dead: false,
-        admin_token: Some((regent_types::TokenId::new("fresh").unwrap(), [9; 32])),
-        recovery_key: None,
-    }
+async fn restore(backup: &Backup<Names>, data: &Path) -> Result<NewCluster, OfflineError> {
+    let cluster = NewCluster::plan(&founder(data))?;
+    cluster.create(backup.state.clone(), backup).await?;
+    Ok(cluster)
 }
 
 /// Returns all files in a folder with their contents, recursively.
@@ -175,7 +170,7 @@ async fn inspecting_folder_changes_nothing_and_respects_lock() {
     assert_eq!(content(left.data.path()), before);
     drop(running);
     let nothing = tempfile::tempdir().unwrap();
-    let refused = RecoveryCandidate::inspect(nothing.path(), nothing.path())
+    let refused = RecoveryCandidate::inspect(nothing.path(), nothing.path(), empty())
         .await
         .unwrap_err();
     assert!(matches!(refused, OfflineError::NoData(_)), "{refused}");
@@ -216,9 +211,7 @@ async fn recovered_cluster_contains_whole_log() {
     let survivors = RecoveryCandidates::new(vec![left.inspect().await.unwrap()]).unwrap();
     let parent = tempfile::tempdir().unwrap();
     let data = parent.path().join("new");
-    let founded = survivors.recover(&founder(&data), &terms()).await.unwrap();
-    assert_eq!(founded.former, ClusterId::new("test").unwrap());
-    assert_eq!(founded.revision, regent_state::revision_at(terms().at));
+    let founded = restore(&survivors.backup(), &data).await.unwrap();
     assert_eq!(
         fs::read_dir(parent.path()).unwrap().count(),
         1,
@@ -229,27 +222,20 @@ async fn recovered_cluster_contains_whole_log() {
     let mut log = Log::on_disk(&data).unwrap();
     let record = identity_store::load(&log, &data).unwrap().unwrap();
     let manifest = record.manifest.unwrap();
-    assert_eq!(
-        (record.node, manifest.cluster.as_str()),
-        (9, founded.cluster.as_str())
-    );
+    assert_eq!((record.node, manifest.cluster.as_str()), (9, founded.id.as_str()));
     let vote = openraft::storage::RaftLogReader::read_vote(&mut log)
         .await
         .unwrap()
         .unwrap();
     assert_eq!(vote.leader_id.term, 8, "after every term that was voted in");
-    let (machine, published) = StateMachine::open(&data, &log).await.unwrap();
-    let view = published.load();
-    assert_eq!(view.revision, founded.revision);
-    assert!(
-        view.state.template(&TemplateName::new("t10").unwrap()).is_some(),
-        "the last entry"
-    );
-    assert_eq!(view.state.cluster_id(), Some(&founded.cluster));
+    let (machine, published) = StateMachine::open(&data, &log, empty()).await.unwrap();
+    let view = published.load().typed::<Names>();
+    assert_eq!(view.revision, Revision(10));
+    assert!(view.state.values.contains_key("t10"), "the last entry");
     drop(machine);
     close(log).await;
 
-    let again = survivors.recover(&founder(&data), &terms()).await.unwrap_err();
+    let again = restore(&survivors.backup(), &data).await.unwrap_err();
     assert!(matches!(again, OfflineError::NotEmpty(_)), "{again}");
 }
 
@@ -297,14 +283,10 @@ async fn restoring_damaged_backup_creates_no_folder() {
     let survivor = left.inspect().await.unwrap();
     let parent = tempfile::tempdir().unwrap();
     let file = parent.path().join("a.backup");
-    let meta = crate::config::SnapshotMeta {
-        last_log_id: survivor.last_id,
-        ..crate::config::SnapshotMeta::default()
-    };
     let mut bytes = Vec::new();
-    crate::snapshot::format::write(&mut bytes, &survivor.state, &meta).unwrap();
+    let survivors = RecoveryCandidates::new(vec![survivor]).unwrap();
+    survivors.backup::<Names>().write_to(&mut bytes).unwrap();
     let data = parent.path().join("new");
-    let founder = founder(&data);
     for damage in ["cut", "flipped", "empty", "longer"] {
         let mut damaged = bytes.clone();
         let middle = damaged.len() / 2;
@@ -314,17 +296,17 @@ async fn restoring_damaged_backup_creates_no_folder() {
             "empty" => damaged.clear(),
             _ => damaged.push(0),
         }
-        let refused = Backup::read(&file, &damaged[..]).err().unwrap();
+        let refused = Backup::<Names>::read(&file, &damaged[..]).err().unwrap();
         let text = refused.to_string();
         assert!(
             text.contains("damaged") && text.contains("a.backup"),
             "{damage}: {text}"
         );
     }
-    let backup = Backup::read(&file, &bytes[..]).unwrap();
-    assert_eq!(backup.info().cluster, Some(ClusterId::new("test").unwrap()));
+    let backup = Backup::<Names>::read(&file, &bytes[..]).unwrap();
+    assert_eq!(backup.state.values.len(), 300);
     fs::create_dir(&data).unwrap();
-    restore(&backup, &founder, &terms()).await.unwrap();
-    let refused = restore(&backup, &founder, &terms()).await.unwrap_err();
+    restore(&backup, &data).await.unwrap();
+    let refused = restore(&backup, &data).await.unwrap_err();
     assert!(matches!(refused, OfflineError::NotEmpty(_)), "{refused}");
 }

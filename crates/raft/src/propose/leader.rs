@@ -1,6 +1,6 @@
 //! The leader's half of a write: evaluates requests, and appends their change sets to the log.
 //!
-//! Only the leader runs rules. It runs them on a [`Draft`]: a private copy of its state that also has the changes of all sets that
+//! Only the leader runs rules. It runs them on a draft: a private copy of its state that also has the changes of all sets that
 //! are still in flight. So it can evaluate the next request without waiting for the last one.
 //!
 //! The draft is a guess that these sets will be installed. If openraft refuses one, the later ones have an unknown parent, and are
@@ -16,12 +16,13 @@
 
 use std::collections::VecDeque;
 use std::pin::pin;
+use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt};
 use openraft::error::ClientWriteError;
 use openraft::raft::{WriteOption, WriteResponse};
-use regent_state::faults::{self, Fault};
-use regent_state::{Draft, Evaluation, EvaluationError, Installation, Leadership, Meta, Request};
+use regent_types::consensus::{EvaluationError, Installation, Leadership, Meta};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -29,11 +30,13 @@ use tokio::time::timeout;
 use super::{MAX_BATCH, PendingProposal, Proposals};
 use crate::config::{LeaderId, TypeConfig};
 use crate::context::NodeContext;
+use crate::disturbances;
 use crate::gather::gather;
 use crate::health::failure_detector::LeaderState;
 use crate::machine::Raft;
 use crate::offload::Offload;
 use crate::parts::{self, Part};
+use crate::state::{Evaluation, Rules};
 use crate::timing::HEARTBEAT_INTERVAL;
 use crate::transport::wire::{ProposeReply, Reply};
 
@@ -41,11 +44,14 @@ use crate::transport::wire::{ProposeReply, Reply};
 /// old draft would double the memory of the leader.
 const MAX_DRAFT_BYTES: usize = 512 * 1024;
 
+/// [`run`] for the rules of a node.
+pub(crate) type Task = fn(Arc<Proposals>, mpsc::Receiver<PendingProposal>) -> BoxFuture<'static, ()>;
+
 /// Answers the proposals of the queue until it is closed.
-pub(super) async fn run(proposals: &Proposals, mut queue: mpsc::Receiver<PendingProposal>) {
+pub(crate) async fn run<S: Rules>(proposals: Arc<Proposals>, mut queue: mpsc::Receiver<PendingProposal>) {
     let context = &proposals.context;
     let mut leadership = context.leadership.subscribe();
-    let mut pipeline: Option<Pipeline> = None;
+    let mut pipeline: Option<Pipeline<S>> = None;
     let mut gathered = Vec::with_capacity(MAX_BATCH);
     let mut waiting = VecDeque::new();
     loop {
@@ -96,20 +102,23 @@ fn refuse(waiting: &mut VecDeque<PendingProposal>, reply: &ProposeReply) {
 }
 
 /// Evaluates one request. Unless it is small, another thread does that, so that the runtime can still send heartbeats.
-async fn evaluate(
+async fn evaluate<S: Rules>(
     offload: Offload,
-    draft: Draft,
+    draft: S::Draft,
     meta: Meta,
-    request: Request,
-) -> Result<(Draft, Evaluation), ProposeReply> {
-    let offload = if request.operation.is_small() {
+    request: S::Request,
+) -> Result<(S::Draft, Evaluation), ProposeReply> {
+    let offload = if S::is_small(&request) {
         Offload::InPlace
     } else {
         offload
     };
-    match offload.run(move || draft.evaluate(&meta, &request)).await {
+    match offload.run(move || S::evaluate(draft, &meta, &request)).await {
         Ok(Ok(evaluated)) => Ok(evaluated),
-        Ok(Err(EvaluationError::NeedsUpgrade)) => Err(ProposeReply::NeedsUpgrade),
+        Ok(Err(EvaluationError::NeedsUpgrade)) => {
+            tracing::debug!("failed to encode the changes of a request; it needs a higher feature level");
+            Err(ProposeReply::NeedsUpgrade)
+        }
         Ok(Err(EvaluationError::Panicked(operation))) => Err(ProposeReply::Panicked(operation)),
         // The runtime is shutting down.
         Err(_) => Err(ProposeReply::NotLeader),
@@ -117,10 +126,12 @@ async fn evaluate(
 }
 
 /// The draft of one leadership, and its sets in flight.
-struct Pipeline {
+struct Pipeline<S: Rules> {
     leadership: Leadership,
     /// `None` if a new one is needed.
-    draft: Option<Draft>,
+    draft: Option<S::Draft>,
+    /// Feature level of the state that the draft began with.
+    draft_level: u32,
     /// Size of the sets that were evaluated on the draft.
     draft_bytes: usize,
     /// One task per batch. It answers the proposals, and returns true if all their sets were installed.
@@ -142,11 +153,12 @@ struct EvaluatedProposal {
     reply: Reply,
 }
 
-impl Pipeline {
+impl<S: Rules> Pipeline<S> {
     fn new(leadership: Leadership) -> Self {
         Self {
             leadership,
             draft: None,
+            draft_level: 0,
             draft_bytes: 0,
             in_flight: JoinSet::new(),
         }
@@ -154,7 +166,7 @@ impl Pipeline {
 
     /// Returns the draft, or a new one. That needs an empty pipeline; until then, this waits a little and returns `None`, so that the
     /// caller notices if the quorum is lost.
-    async fn take_draft(&mut self, context: &NodeContext) -> Option<Draft> {
+    async fn take_draft(&mut self, context: &NodeContext) -> Option<S::Draft> {
         while let Some(is_installed) = self.in_flight.try_join_next() {
             if !is_installed.unwrap_or(false) {
                 self.draft = None;
@@ -170,27 +182,31 @@ impl Pipeline {
         self.draft_bytes = 0;
         // The state is published before a write is answered, and a leadership begins after its first entry is applied. So this
         // state has all sets of the log.
-        Some(Draft::of(&context.published.load().state))
+        let state = context.published.load().typed::<S>().state;
+        self.draft_level = state.feature_level();
+        Some(state.draft())
     }
 
     /// Evaluates the waiting proposals in order, until the draft must be replaced.
     async fn evaluate(
         &mut self,
         offload: Offload,
-        mut draft: Draft,
+        mut draft: S::Draft,
         meta: Meta,
         waiting: &mut VecDeque<PendingProposal>,
     ) -> Batch {
-        let level = draft.state().feature_level();
         let mut batch = Batch::default();
         while let Some(pending) = waiting.pop_front() {
-            let Ok(request) = Request::decode(&pending.body) else {
-                tracing::warn!("failed to decode a forwarded request; its node may run a newer version");
-                pending.answer(ProposeReply::NeedsUpgrade);
-                continue;
+            let request = match S::decode_request(&pending.body) {
+                Ok(request) => request,
+                Err(error) => {
+                    tracing::warn!(%error, "failed to decode a forwarded request; its node may run a newer version");
+                    pending.answer(ProposeReply::NeedsUpgrade);
+                    continue;
+                }
             };
             let evaluation;
-            (draft, evaluation) = match evaluate(offload, draft, meta, request).await {
+            (draft, evaluation) = match evaluate::<S>(offload, draft, meta, request).await {
                 Ok(evaluated) => evaluated,
                 Err(reply) => {
                     pending.answer(reply);
@@ -198,9 +214,10 @@ impl Pipeline {
                 }
             };
             self.draft_bytes += evaluation.changes.len();
-            batch.add(pending, draft.state().digest(), evaluation);
+            let has_new_level = evaluation.feature_level != self.draft_level;
+            batch.add(pending, evaluation);
             // Nothing is encoded at a new level before that is committed: an older version could not even skip such a set.
-            if self.draft_bytes >= MAX_DRAFT_BYTES || draft.state().feature_level() != level {
+            if self.draft_bytes >= MAX_DRAFT_BYTES || has_new_level {
                 return batch;
             }
         }
@@ -217,25 +234,14 @@ impl Pipeline {
             term: self.leadership.term,
             node_id: self.leadership.node.0,
         };
-        let option = WriteOption::expect_leader(leader);
-        #[cfg(feature = "testing")]
-        let (option, delay) = context
-            .disturbances
-            .before_append(self.draft.as_ref(), option)
+        let disturbances = &context.disturbances;
+        disturbances.note_draft::<S>(self.draft.as_ref());
+        let option = disturbances
+            .before_append(WriteOption::expect_leader(leader))
             .await;
-        #[cfg(not(feature = "testing"))]
-        let _ = context;
-
         if let Ok(results) = raft.client_write_many(batch.parts, option).await {
             let answered = answer(results, batch.proposals);
-            #[cfg(feature = "testing")]
-            let answered = async move {
-                if !delay.is_zero() {
-                    tokio::time::sleep(delay).await;
-                }
-                answered.await
-            };
-            self.in_flight.spawn(answered);
+            self.in_flight.spawn(disturbances.delay_answers(answered));
             return;
         }
         // openraft has shut down, and has accepted nothing.
@@ -246,7 +252,7 @@ impl Pipeline {
     }
 }
 
-impl Drop for Pipeline {
+impl<S: Rules> Drop for Pipeline<S> {
     /// The sets of a former leader can still be installed, and their callers wait for that.
     fn drop(&mut self) {
         self.in_flight.detach_all();
@@ -254,17 +260,17 @@ impl Drop for Pipeline {
 }
 
 impl Batch {
-    fn add(&mut self, mut pending: PendingProposal, hash: u64, evaluation: Evaluation) {
+    fn add(&mut self, mut pending: PendingProposal, evaluation: Evaluation) {
         let reply = Reply {
             revision: evaluation.revision.0,
-            applied: evaluation.encoded_result.into(),
+            applied: evaluation.result.into(),
         };
-        if faults::seeded(Fault::EarlyRefusal) && evaluation.applied.is_err() {
-            let caller = std::mem::replace(&mut pending.reply, tokio::sync::oneshot::channel().0);
-            let _ = caller.send(ProposeReply::Done(reply.clone()));
+        if evaluation.is_rejection {
+            disturbances::answer_early(&mut pending.reply, &reply);
         }
         let before = self.parts.len();
-        self.parts.extend(parts::split(hash, evaluation.changes.into()));
+        self.parts
+            .extend(parts::split(evaluation.digest, evaluation.changes.into()));
         self.proposals.push(EvaluatedProposal {
             pending,
             parts: self.parts.len() - before,
@@ -290,7 +296,13 @@ async fn answer<E>(
         let reply = match last {
             Some(Ok(Ok(written))) => match written.response {
                 Some(Installation::Installed) => ProposeReply::Done(proposal.reply),
-                Some(Installation::Void) | None => ProposeReply::NotLeader,
+                Some(Installation::Void) | None => {
+                    tracing::debug!(
+                        index = written.log_id.index,
+                        "change set is void; its node proposes the request again"
+                    );
+                    ProposeReply::NotLeader
+                }
             },
             Some(Ok(Err(ClientWriteError::ForwardToLeader(_)))) => ProposeReply::NotLeader,
             // Another leader discarded the entry here, but may get it from another node. Or openraft has shut down.
@@ -304,8 +316,6 @@ async fn answer<E>(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use bytes::Bytes;
     use futures::stream;
     use tokio::sync::{Semaphore, oneshot};

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use regent_state::UnsupportedLevel;
+use regent_types::consensus::UnsupportedLevel;
 
 /// Reason why a snapshot could not be read, written or found.
 #[derive(Debug, thiserror::Error)]

@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use regent_state::State;
 
 use super::error::SnapshotError;
 use super::format::{self, BUFFER_BYTES, Header, read_file};
 use crate::offload::Offload;
+use crate::state::State;
 
 /// File extension of snapshots that are being written or received.
 pub(super) const TEMPORARY_EXTENSION: &str = "part";
@@ -34,7 +34,7 @@ pub(crate) struct SnapshotFile {
     path: PathBuf,
     temporary: Option<Arc<TemporaryFile>>,
     /// Contents of a received file, kept so that installing it does not read the file again.
-    content: Option<Arc<(Header, State)>>,
+    content: Option<(Header, Arc<dyn State>)>,
     /// True if the file was found damaged after it was stored.
     damaged: Arc<AtomicBool>,
     offload: Offload,
@@ -90,10 +90,10 @@ impl SnapshotFile {
     }
 
     /// Returns the contents of the file. Reads and verifies the file unless it was received.
-    pub(super) fn content(&self) -> Result<(Header, State), SnapshotError> {
+    pub(super) fn content(&self, like: &dyn State) -> Result<(Header, Arc<dyn State>), SnapshotError> {
         match &self.content {
-            Some(content) => Ok((content.0.clone(), content.1.clone())),
-            None => read_file(&self.path),
+            Some(content) => Ok(content.clone()),
+            None => read_file(&self.path, like),
         }
     }
 
@@ -165,20 +165,20 @@ impl IncomingSnapshot {
     }
 
     /// Syncs, reads and verifies the file. It keeps its temporary name until it is installed.
-    pub(crate) async fn finish(self) -> io::Result<SnapshotFile> {
+    pub(crate) async fn finish(self, like: Arc<dyn State>) -> io::Result<SnapshotFile> {
         let path = self.temporary.0.clone();
         let content = self.offload.run({
             let path = path.clone();
             move || {
                 self.file.sync_all()?;
-                Ok::<_, io::Error>(read_file(&path)?)
+                Ok::<_, io::Error>(read_file(&path, &*like)?)
             }
         });
         let content = content.await??;
         Ok(SnapshotFile {
             path,
             temporary: Some(Arc::new(self.temporary)),
-            content: Some(Arc::new(content)),
+            content: Some(content),
             damaged: Arc::default(),
             offload: self.offload,
         })

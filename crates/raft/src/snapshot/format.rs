@@ -14,24 +14,20 @@
 //! Integers are little-endian. Checksums cover every byte, and the trailer detects missing frames. Reading
 //! and writing keep only one frame in memory.
 //!
-//! The last frame ends with the digest of the state. [`StateBuilder`] compares it with the digest of the
-//! records that it has read. The header contains the feature level, so
+//! Each frame holds one chunk of [`State::encode`]. The header contains the feature level, so
 //! that an older program stops before it decodes the state.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Write};
-use std::panic::resume_unwind;
 use std::path::Path;
-use std::sync::mpsc;
-use std::thread;
+use std::sync::Arc;
 
-use regent_state::{CodecError, RecordReader, State, StateBuilder};
 use serde::{Deserialize, Serialize};
 
 use super::error::SnapshotError;
-use crate::codec;
 use crate::config::SnapshotMeta;
-use crate::formats;
+use crate::state::{CodecError, State};
+use crate::{codec, formats};
 
 /// Version of this format. A new format gets the next number, and old versions stay readable. The first four fields
 /// never change, so that every program can tell another version from damage.
@@ -45,9 +41,7 @@ const MAX_HEADER_BYTES: u32 = 1024 * 1024;
 /// memory use when reading a damaged file.
 const MAX_FRAME_BYTES: u32 = 1024 * 1024;
 /// Size of the read and write buffers: several frames.
-pub(super) const BUFFER_BYTES: usize = 1024 * 1024;
-/// Maximum number of decoded frames that wait until their records are added to the state.
-const QUEUED_FRAMES: usize = 4;
+pub(crate) const BUFFER_BYTES: usize = 1024 * 1024;
 /// zstd compression level. Level 1 compresses typical states to a fifth at disk speed; higher levels gain
 /// little.
 const COMPRESSION_LEVEL: i32 = 1;
@@ -69,7 +63,7 @@ impl Header {
 }
 
 /// Writes a snapshot of `state`.
-pub(crate) fn write(output: impl Write, state: &State, meta: &SnapshotMeta) -> io::Result<()> {
+pub(crate) fn write(output: impl Write, state: &dyn State, meta: &SnapshotMeta) -> io::Result<()> {
     let header = Header {
         meta: meta.clone().into(),
         feature_level: state.feature_level(),
@@ -92,7 +86,7 @@ pub(crate) fn write(output: impl Write, state: &State, meta: &SnapshotMeta) -> i
 
     let mut frames: u64 = 0;
     let mut packer = zstd::bulk::Compressor::new(COMPRESSION_LEVEL)?;
-    for chunk in state.encode_chunks() {
+    for chunk in state.encode() {
         let packed = packer.compress(&chunk)?;
         for length in [chunk.len(), packed.len()] {
             let length = u32::try_from(length)
@@ -112,63 +106,33 @@ pub(crate) fn write(output: impl Write, state: &State, meta: &SnapshotMeta) -> i
     output.flush()
 }
 
-/// Reads and verifies a whole snapshot.
-pub(crate) fn read(path: &Path, input: &mut impl Read) -> Result<(Header, State), SnapshotError> {
+/// Reads and verifies a whole snapshot. Its state gets the type of `like`.
+pub(crate) fn read(
+    path: &Path,
+    input: &mut impl Read,
+    like: &dyn State,
+) -> Result<(Header, Arc<dyn State>), SnapshotError> {
     let mut input = SnapshotReader::new(path, input);
     let header = input.header()?;
-    if let Err(unsupported) = regent_state::check_level(header.feature_level) {
-        // An older command line can still tell an intact backup from a damaged one.
-        input.frames(|_, _, _, _| Ok(()))?;
-        return Err(unsupported.into());
+    let mut damage = None;
+    let mut chunks = std::iter::from_fn(|| {
+        input.chunk().unwrap_or_else(|error| {
+            damage = Some(error);
+            None
+        })
+    })
+    .fuse();
+    let decoded = like.decode(header.feature_level, &mut chunks);
+    if let Some(error) = damage {
+        return Err(error);
     }
-    let mut unpacker = zstd::bulk::Decompressor::new().map_err(|source| SnapshotError::Io {
-        path: path.to_owned(),
-        what: "cannot start decompression",
-        source,
+    // If the decoder has stopped early, the remaining checksums decide whether the file is damaged or has another format.
+    while input.frame()?.is_some() {}
+
+    let state = decoded.map_err(|error| match error {
+        CodecError::Level(unsupported) => unsupported.into(),
+        CodecError::Invalid(what) => input.unreadable(what),
     })?;
-    let mut reader = RecordReader::default();
-    let mut raw = Vec::new();
-    // After an invalid record, the remaining checksums decide whether the file is damaged or has another format.
-    let mut invalid = None;
-    // Decode the records here, and build the state from them in another thread.
-    let (read, built) = thread::scope(|scope| {
-        let (queue, records) = mpsc::sync_channel(QUEUED_FRAMES);
-        let building = scope.spawn(move || {
-            let mut builder = StateBuilder::default();
-            records.into_iter().try_for_each(|next| builder.add(next))?;
-            Ok::<_, CodecError>(builder)
-        });
-        let read = input.frames(|input, number, raw_len, packed| {
-            if invalid.is_some() {
-                return Ok(());
-            }
-            raw.resize(raw_len, 0);
-            let unpacked = unpacker.decompress_to_buffer(packed, &mut raw);
-            if unpacked.ok() != Some(raw_len) {
-                return Err(input.damaged(format!("frame {number} cannot be decompressed")));
-            }
-            invalid = match reader.read(&raw) {
-                // Fails only if building the state has failed, which is reported below.
-                Ok(records) => queue
-                    .send(records)
-                    .err()
-                    .map(|_| format!("frame {number} follows an invalid record")),
-                Err(error) => Some(format!("frame {number}: {error}")),
-            };
-            Ok(())
-        });
-        drop(queue);
-        let built = building.join();
-        (read, built.unwrap_or_else(|panic| resume_unwind(panic)))
-    });
-    read?;
-    let builder = built.map_err(|error| input.unreadable(error.to_string()))?;
-    if let Some(what) = invalid {
-        return Err(input.unreadable(what));
-    }
-    let state = builder
-        .finish(&reader)
-        .map_err(|error| input.unreadable(error.to_string()))?;
     if state.feature_level() != header.feature_level {
         return Err(input.damaged("the header does not match the state".to_owned()));
     }
@@ -176,20 +140,21 @@ pub(crate) fn read(path: &Path, input: &mut impl Read) -> Result<(Header, State)
 }
 
 /// Opens, reads and verifies a snapshot file.
-pub(super) fn read_file(path: &Path) -> Result<(Header, State), SnapshotError> {
+pub(super) fn read_file(path: &Path, like: &dyn State) -> Result<(Header, Arc<dyn State>), SnapshotError> {
     let file = File::open(path).map_err(|source| SnapshotError::Io {
         path: path.to_owned(),
         what: "cannot open the snapshot",
         source,
     })?;
-    read(path, &mut BufReader::with_capacity(BUFFER_BYTES, file))
+    read(path, &mut BufReader::with_capacity(BUFFER_BYTES, file), like)
 }
 
 /// Verifies the checksums of a snapshot without decoding the state.
 pub(crate) fn check(path: &Path, input: &mut impl Read) -> Result<(), SnapshotError> {
     let mut input = SnapshotReader::new(path, input);
     input.header()?;
-    input.frames(|_, _, _, _| Ok(()))
+    while input.frame()?.is_some() {}
+    Ok(())
 }
 
 pub(super) fn header_checksum(version: u16, body: &[u8]) -> u32 {
@@ -222,6 +187,12 @@ struct SnapshotReader<'a, R> {
     path: &'a Path,
     inner: &'a mut R,
     sum: crc32fast::Hasher,
+    /// Packed bytes of the last frame.
+    packed: Vec<u8>,
+    /// Number of frames that were read.
+    frames: u64,
+    /// True once the trailer was read.
+    has_ended: bool,
 }
 
 impl<'a, R: Read> SnapshotReader<'a, R> {
@@ -230,37 +201,51 @@ impl<'a, R: Read> SnapshotReader<'a, R> {
             path,
             inner,
             sum: crc32fast::Hasher::new(),
+            packed: Vec::new(),
+            frames: 0,
+            has_ended: false,
         }
     }
 
-    /// Reads all frames and the trailer. Calls `take` with the number, unpacked length and packed bytes of
-    /// each frame.
-    fn frames(
-        &mut self,
-        mut take: impl FnMut(&Self, u64, usize, &[u8]) -> Result<(), SnapshotError>,
-    ) -> Result<(), SnapshotError> {
-        let mut packed = Vec::new();
-        let mut frames: u64 = 0;
-        loop {
-            let raw_len = self.u32()?;
-            let packed_len = self.u32()?;
-            if raw_len == 0 && packed_len == 0 {
-                return self.trailer(frames);
-            }
-            if raw_len > MAX_FRAME_BYTES || packed_len > MAX_FRAME_BYTES {
-                return Err(self.damaged(format!(
-                    "frame {frames} has an invalid length of {packed_len} bytes"
-                )));
-            }
-            let checksum = self.u32()?;
-            packed.resize(packed_len as usize, 0);
-            self.fill(&mut packed)?;
-            if crc32fast::hash(&packed) != checksum {
-                return Err(self.damaged(format!("checksum mismatch in frame {frames}")));
-            }
-            take(self, frames, raw_len as usize, &packed)?;
-            frames += 1;
+    /// Returns the unpacked bytes of the next frame, or `None` after the last one.
+    fn chunk(&mut self) -> Result<Option<Vec<u8>>, SnapshotError> {
+        let number = self.frames;
+        let Some(raw_len) = self.frame()? else {
+            return Ok(None);
+        };
+        match zstd::bulk::decompress(&self.packed, raw_len) {
+            Ok(raw) if raw.len() == raw_len => Ok(Some(raw)),
+            Ok(_) | Err(_) => Err(self.damaged(format!("frame {number} cannot be decompressed"))),
         }
+    }
+
+    /// Reads the next frame, and returns its unpacked length. After the last one, verifies the trailer and returns `None`.
+    fn frame(&mut self) -> Result<Option<usize>, SnapshotError> {
+        if self.has_ended {
+            return Ok(None);
+        }
+        let number = self.frames;
+        let raw_len = self.u32()?;
+        let packed_len = self.u32()?;
+        if raw_len == 0 && packed_len == 0 {
+            self.has_ended = true;
+            return self.trailer(number).map(|()| None);
+        }
+        if raw_len > MAX_FRAME_BYTES || packed_len > MAX_FRAME_BYTES {
+            return Err(self.damaged(format!(
+                "frame {number} has an invalid length of {packed_len} bytes"
+            )));
+        }
+        let checksum = self.u32()?;
+        let mut packed = std::mem::take(&mut self.packed);
+        packed.resize(packed_len as usize, 0);
+        self.fill(&mut packed)?;
+        if crc32fast::hash(&packed) != checksum {
+            return Err(self.damaged(format!("checksum mismatch in frame {number}")));
+        }
+        self.packed = packed;
+        self.frames += 1;
+        Ok(Some(raw_len as usize))
     }
 
     fn header(&mut self) -> Result<Header, SnapshotError> {

@@ -3,23 +3,23 @@
 use std::path::Path;
 
 use openraft::Membership;
-use regent_state::State;
 
 use super::format::{self, MAGIC, header_checksum};
 use crate::config::{LeaderId, LogId, SnapshotMeta, StoredMembership};
+use crate::state::State;
 
-/// Decodes a snapshot file.
-pub fn snapshot(bytes: &[u8]) {
+/// Decodes a snapshot file with a state of the type of `like`.
+pub fn snapshot(bytes: &[u8], like: &dyn State) {
     let place = Path::new("in memory");
     for bytes in [bytes.to_vec(), with_checksums(bytes)] {
         let checked = format::check(place, &mut bytes.as_slice());
-        let read = format::read(place, &mut bytes.as_slice());
+        let read = format::read(place, &mut bytes.as_slice(), like);
         if let Ok((header, state)) = read {
             assert!(checked.is_ok(), "what can be read is also sound: {checked:?}");
             let mut again = Vec::new();
-            format::write(&mut again, &state, &header.meta()).expect("what was read can be written");
+            format::write(&mut again, &*state, &header.meta()).expect("what was read can be written");
             let (header_again, state_again) =
-                format::read(place, &mut again.as_slice()).expect("what was written can be read");
+                format::read(place, &mut again.as_slice(), like).expect("what was written can be read");
             assert_eq!(
                 header, header_again,
                 "the header changed when it was encoded and decoded"
@@ -30,13 +30,13 @@ pub fn snapshot(bytes: &[u8]) {
 }
 
 /// Returns seed inputs: a snapshot file for each state.
-pub fn snapshots(states: &[State]) -> Vec<Vec<u8>> {
+pub fn snapshots(states: &[impl State]) -> Vec<Vec<u8>> {
     let membership = Membership::new_with_defaults(vec![[1].into()], [1]);
     let meta = SnapshotMeta {
         last_log_id: Some(id(9)),
         last_membership: StoredMembership::new(Some(id(1)), membership),
     };
-    let write = |state: &State| {
+    let write = |state: &dyn State| {
         let mut bytes = Vec::new();
         format::write(&mut bytes, state, &meta).map(|()| bytes)
     };

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
-use regent_state::State;
 use tracing::{error, info, warn};
 
 use super::error::SnapshotError;
@@ -15,6 +14,7 @@ use super::file::{SnapshotFile, TEMPORARY_EXTENSION, TemporaryFile, snapshot_fol
 use super::format::{self, BUFFER_BYTES, read_file};
 use crate::config::{LogId, SnapshotMeta};
 use crate::offload::Offload;
+use crate::state::State;
 
 /// Number of snapshots kept: the newest, and one to fall back to if it is damaged.
 const KEPT_SNAPSHOTS: usize = 2;
@@ -33,6 +33,8 @@ struct SnapshotFolder {
     current: Mutex<Option<(SnapshotMeta, SnapshotFile)>>,
     written: AtomicU64,
     offload: Offload,
+    /// An empty state, with the type of those in the snapshots.
+    like: Arc<dyn State>,
 }
 
 /// A snapshot that was read and verified.
@@ -41,7 +43,7 @@ pub(crate) struct RestoredSnapshot {
     /// Last log id and membership in the snapshot.
     pub(crate) meta: SnapshotMeta,
     /// The state.
-    pub(crate) state: State,
+    pub(crate) state: Arc<dyn State>,
 }
 
 impl SnapshotStore {
@@ -54,6 +56,7 @@ impl SnapshotStore {
         data: &Path,
         purged: Option<LogId>,
         offload: Offload,
+        like: Arc<dyn State>,
     ) -> Result<(Self, Option<RestoredSnapshot>), SnapshotError> {
         let folder = snapshot_folder(data);
         fs::create_dir_all(&folder).map_err(failed(&folder, "cannot create the snapshot folder"))?;
@@ -62,6 +65,7 @@ impl SnapshotStore {
             current: Mutex::new(None),
             written: AtomicU64::new(0),
             offload,
+            like,
         }));
         for path in store.list(TEMPORARY_EXTENSION)? {
             fs::remove_file(&path).map_err(failed(&path, "cannot remove an incomplete snapshot"))?;
@@ -69,7 +73,7 @@ impl SnapshotStore {
         let mut unusable = Vec::new();
         let mut damaged = Vec::new();
         for path in store.list(SNAPSHOT_EXTENSION)?.into_iter().rev() {
-            match read_file(&path) {
+            match read_file(&path, &*store.0.like) {
                 Ok((header, state)) => {
                     let last = header.meta().last_log_id;
                     if last < purged {
@@ -142,7 +146,11 @@ impl SnapshotStore {
     }
 
     /// Writes a snapshot of `state`. It is complete and durable when this returns.
-    pub(crate) fn write(&self, state: &State, meta: &SnapshotMeta) -> Result<SnapshotFile, SnapshotError> {
+    pub(crate) fn write(
+        &self,
+        state: &dyn State,
+        meta: &SnapshotMeta,
+    ) -> Result<SnapshotFile, SnapshotError> {
         let number = self.0.written.fetch_add(1, Ordering::Relaxed);
         let path = self
             .0
@@ -167,7 +175,7 @@ impl SnapshotStore {
         file: &SnapshotFile,
     ) -> Result<RestoredSnapshot, SnapshotError> {
         let path = file.path();
-        let (header, state) = file.content()?;
+        let (header, state) = file.content(&*self.0.like)?;
         let found = header.meta();
         if found != *meta {
             let what = format!("it covers {found} instead of {meta}");
@@ -180,7 +188,7 @@ impl SnapshotStore {
             self.commit(path, meta)?;
         } else if path.parent() != Some(&self.0.folder) {
             // The file belongs to another store, which only happens in tests. Copy it instead of moving it.
-            self.write(&state, meta)?;
+            self.write(&*state, meta)?;
         }
         Ok(RestoredSnapshot { meta: found, state })
     }

@@ -1,19 +1,19 @@
 //! Tests of snapshots on disk: encoding, detection of damage, retention, and selection at startup.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use bytes::Bytes;
-use regent_state::{Leadership, Meta, State, supported_level};
-use regent_types::NodeId;
+use regent_types::consensus::{Leadership, Meta};
 
 use super::store::RestoredSnapshot;
 use super::*;
 use crate::config::{LeaderId, LogId, Member, SnapshotMeta, StoredMembership};
-use crate::machine::tests::request;
+use crate::machine::tests::{empty, request};
+use crate::names::{LEVEL, Names};
 use crate::offload::Offload;
+use crate::state::{Rules as _, State as _};
 
 fn id(index: u64) -> LogId {
     LogId {
@@ -36,22 +36,14 @@ fn meta(index: u64) -> SnapshotMeta {
 }
 
 /// Returns a state after `count` operations of about `len` bytes each.
-fn state(count: u64, len: usize) -> State {
-    let mut state = State::new();
-    for index in 1..=count {
-        let leadership = Leadership {
-            term: 2,
-            node: NodeId(3),
-        };
+fn state(count: u64, len: usize) -> Names {
+    (1..=count).fold(Names::default(), |state, index| {
         let meta = Meta {
-            leadership,
+            leadership: Leadership::default(),
             at: index,
         };
-        state
-            .apply(&meta, &request(index, len))
-            .expect("a node may put templates");
-    }
-    state
+        Names::evaluate(state, &meta, &request(index, len)).unwrap().0
+    })
 }
 
 fn files(data: &Path, extension: &str) -> Vec<PathBuf> {
@@ -67,13 +59,14 @@ fn files(data: &Path, extension: &str) -> Vec<PathBuf> {
 #[test]
 fn snapshot_with_many_frames_round_trips() {
     let data = tempfile::tempdir().unwrap();
-    let (store, restored) = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap();
+    let (store, restored) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
     assert!(restored.is_none());
     let state = state(200, 20_000);
     store.write(&state, &meta(200)).unwrap();
     assert_eq!(store.newest().unwrap().0, meta(200));
 
-    let (store, restored) = SnapshotStore::open(data.path(), Some(id(200)), Offload::Threads).unwrap();
+    let (store, restored) =
+        SnapshotStore::open(data.path(), Some(id(200)), Offload::Threads, empty()).unwrap();
     let restored = restored.unwrap();
     assert_eq!(restored.meta, meta(200));
     assert_eq!(restored.state.content_digest(), state.content_digest());
@@ -84,13 +77,13 @@ fn snapshot_with_many_frames_round_trips() {
 #[test]
 fn only_two_newest_snapshots_are_kept() {
     let data = tempfile::tempdir().unwrap();
-    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap();
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
     for count in [5, 10, 15] {
         store.write(&state(count, 10), &meta(count)).unwrap();
     }
     assert_eq!(files(data.path(), "snapshot").len(), 2);
     fs::write(data.path().join("snapshots/written-7.part"), b"half").unwrap();
-    let (_, restored) = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap();
+    let (_, restored) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
     assert_eq!(restored.unwrap().meta, meta(15));
     assert!(files(data.path(), "part").is_empty());
 }
@@ -98,12 +91,12 @@ fn only_two_newest_snapshots_are_kept() {
 #[test]
 fn every_truncation_and_flipped_bit_is_refused() {
     let data = tempfile::tempdir().unwrap();
-    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap();
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
     store.write(&state(6, 40), &meta(6)).unwrap();
     let path = files(data.path(), "snapshot").remove(0);
     let whole = fs::read(&path).unwrap();
     let check = |bytes: &[u8]| {
-        let read = format::read(&path, &mut &bytes[..]).map(drop);
+        let read = format::read(&path, &mut &bytes[..], &*empty()).map(drop);
         // Snapshots are checked before they are sent, and must fail for the same damage.
         assert_eq!(
             format::check(&path, &mut &bytes[..]).is_err(),
@@ -138,7 +131,7 @@ fn every_truncation_and_flipped_bit_is_refused() {
 #[test]
 fn missing_frame_is_detected() {
     let data = tempfile::tempdir().unwrap();
-    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap();
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
     store.write(&state(100, 20_000), &meta(100)).unwrap();
     let path = files(data.path(), "snapshot").remove(0);
     let whole = fs::read(&path).unwrap();
@@ -147,7 +140,7 @@ fn missing_frame_is_detected() {
     let packed = u32::from_le_bytes(whole[first + 4..first + 8].try_into().unwrap()) as usize;
     let without = [&whole[..first], &whole[first + 12 + packed..]].concat();
     assert!(matches!(
-        format::read(&path, &mut &without[..]),
+        format::read(&path, &mut &without[..], &*empty()),
         Err(SnapshotError::Damaged { .. })
     ));
 }
@@ -155,7 +148,7 @@ fn missing_frame_is_detected() {
 #[test]
 fn older_snapshot_is_used_only_if_log_continues_it() {
     let data = tempfile::tempdir().unwrap();
-    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap();
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
     store.write(&state(5, 10), &meta(5)).unwrap();
     store.write(&state(10, 10), &meta(10)).unwrap();
     let newest = files(data.path(), "snapshot").pop().unwrap();
@@ -165,7 +158,7 @@ fn older_snapshot_is_used_only_if_log_continues_it() {
     fs::write(&newest, bytes).unwrap();
 
     // The log starts at index 8. Entries 6 and 7 are missing after the older snapshot.
-    let error = SnapshotStore::open(data.path(), Some(id(7)), Offload::Threads).unwrap_err();
+    let error = SnapshotStore::open(data.path(), Some(id(7)), Offload::Threads, empty()).unwrap_err();
     let text = error.to_string();
     assert!(
         text.contains("the log begins after index 7") && text.contains("is damaged"),
@@ -179,7 +172,7 @@ fn older_snapshot_is_used_only_if_log_continues_it() {
     );
 
     // The log starts at index 6, right after the older snapshot.
-    let (store, restored) = SnapshotStore::open(data.path(), Some(id(5)), Offload::Threads).unwrap();
+    let (store, restored) = SnapshotStore::open(data.path(), Some(id(5)), Offload::Threads, empty()).unwrap();
     assert_eq!(restored.unwrap().meta, meta(5));
     assert_eq!(files(data.path(), "damaged").len(), 1);
     store.write(&state(9, 10), &meta(9)).unwrap();
@@ -190,23 +183,23 @@ fn older_snapshot_is_used_only_if_log_continues_it() {
 #[test]
 fn snapshot_of_a_higher_feature_level_is_refused_and_kept() {
     let data = tempfile::tempdir().unwrap();
-    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap();
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
     store.write(&state(5, 10), &meta(5)).unwrap();
     store.write(&state(10, 10), &meta(10)).unwrap();
     let newest = files(data.path(), "snapshot").into_iter().max().unwrap();
     let mut bytes = fs::read(&newest).unwrap();
     // The level is the first byte of the header's body.
     let length = u32::from_le_bytes(bytes[10..14].try_into().unwrap()) as usize;
-    bytes[18] = u8::try_from(supported_level() + 1).unwrap();
+    bytes[18] = u8::try_from(LEVEL + 1).unwrap();
     let checksum = format::header_checksum(format::VERSION, &bytes[18..18 + length]);
     bytes[14..18].copy_from_slice(&checksum.to_le_bytes());
-    let damaged = format::read(&newest, &mut bytes.as_slice()).unwrap_err();
+    let damaged = format::read(&newest, &mut bytes.as_slice(), &*empty()).unwrap_err();
     assert!(matches!(damaged, SnapshotError::Damaged { .. }), "{damaged}");
     let (content, trailer) = bytes.split_last_chunk_mut::<12>().unwrap();
     trailer[..4].copy_from_slice(&crc32fast::hash(content).to_le_bytes());
     fs::write(newest, bytes).unwrap();
 
-    let error = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap_err();
+    let error = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap_err();
     assert!(matches!(error, SnapshotError::Level(_)), "{error}");
     assert_eq!(files(data.path(), "snapshot").len(), 2);
 }
@@ -214,19 +207,19 @@ fn snapshot_of_a_higher_feature_level_is_refused_and_kept() {
 #[test]
 fn snapshot_of_another_format_is_refused_and_kept() {
     let data = tempfile::tempdir().unwrap();
-    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap();
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
     store.write(&state(5, 10), &meta(5)).unwrap();
     let path = files(data.path(), "snapshot").remove(0);
     let mut bytes = fs::read(&path).unwrap();
     bytes[8..10].copy_from_slice(&99_u16.to_le_bytes());
-    let flipped = format::read(&path, &mut &bytes[..]);
+    let flipped = format::read(&path, &mut &bytes[..], &*empty());
     assert!(matches!(flipped, Err(SnapshotError::Damaged { .. })));
 
     let body = u32::from_le_bytes(bytes[10..14].try_into().unwrap()) as usize;
     let checksum = format::header_checksum(99, &bytes[18..18 + body]);
     bytes[14..18].copy_from_slice(&checksum.to_le_bytes());
     fs::write(&path, bytes).unwrap();
-    let error = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap_err();
+    let error = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap_err();
     assert!(error.to_string().contains("has format version 99"), "{error}");
     assert!(path.exists());
 }
@@ -234,7 +227,7 @@ fn snapshot_of_another_format_is_refused_and_kept() {
 #[tokio::test]
 async fn received_snapshot_is_verified_before_installation() {
     let from = tempfile::tempdir().unwrap();
-    let (sender, _) = SnapshotStore::open(from.path(), None, Offload::Threads).unwrap();
+    let (sender, _) = SnapshotStore::open(from.path(), None, Offload::Threads, empty()).unwrap();
     let file = sender.write(&state(50, 3_000), &meta(50)).unwrap();
     let (mut open, size) = file.open().await.unwrap();
     let bytes = open.read(usize::try_from(size).unwrap()).await.unwrap();
@@ -244,7 +237,7 @@ async fn received_snapshot_is_verified_before_installation() {
     );
 
     let to = tempfile::tempdir().unwrap();
-    let (receiver, _) = SnapshotStore::open(to.path(), None, Offload::Threads).unwrap();
+    let (receiver, _) = SnapshotStore::open(to.path(), None, Offload::Threads, empty()).unwrap();
     let torn = receive(to.path(), &bytes[..bytes.len() - 3], &receiver, &meta(50)).await;
     assert!(torn.unwrap_err().to_string().contains("it is truncated"));
     receive(to.path(), &bytes, &receiver, &meta(49))
@@ -260,7 +253,7 @@ async fn received_snapshot_is_verified_before_installation() {
     assert_eq!(restored.state.content_digest(), state(50, 3_000).content_digest());
     assert_eq!(receiver.newest().unwrap().0, meta(50));
     assert!(files(to.path(), "part").is_empty());
-    let (_, again) = SnapshotStore::open(to.path(), Some(id(50)), Offload::Threads).unwrap();
+    let (_, again) = SnapshotStore::open(to.path(), Some(id(50)), Offload::Threads, empty()).unwrap();
     assert_eq!(again.unwrap().meta, meta(50));
 }
 
@@ -274,14 +267,14 @@ async fn receive(
     for chunk in bytes.chunks(1_000) {
         incoming.write(Bytes::copy_from_slice(chunk)).await.unwrap();
     }
-    Ok(store.install(meta, &incoming.finish().await?)?)
+    Ok(store.install(meta, &incoming.finish(empty()).await?)?)
 }
 
 /// A file that is damaged after it was written must not be sent, because the receiver could not install it.
 #[tokio::test]
 async fn damaged_snapshot_is_not_sent_and_is_replaced() {
     let data = tempfile::tempdir().unwrap();
-    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads).unwrap();
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
     let file = store.write(&state(50, 3_000), &meta(50)).unwrap();
     file.open().await.unwrap();
     assert!(!store.set_damaged_aside().unwrap());

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use regent_state::faults;
 use regent_types::NodeId;
 use tokio::time::Instant;
 
@@ -81,7 +80,7 @@ impl ClusterClock {
     /// See [`crate::Node::cluster_now`].
     pub(crate) fn cluster_now(&self) -> u64 {
         let log_now = self.log_now();
-        self.context.published.load().state.cluster_time(log_now)
+        log_now.saturating_add_signed(self.context.published.load().state.time_offset())
     }
 
     /// Advances log time to at least `log_time`, which another node's clock has reached. Returns the new
@@ -99,7 +98,7 @@ impl ClusterClock {
         let correct = majority.middle_ms.saturating_add(self.since_start());
         let wanted = correct.saturating_sub(signed(log_now));
         let step_ms = wanted.saturating_sub(offset_ms);
-        if faults::is_time_lapse(step_ms) {
+        if regent_faults::is_time_lapse(step_ms) {
             self.follow(log_now.saturating_add_signed(step_ms));
             return None;
         }

@@ -30,6 +30,7 @@ use crate::membership::identity::NodeIdentity;
 use crate::membership::refusal::Refusal;
 use crate::offload::Offload;
 use crate::sockets::{Port, Stream};
+use crate::state::State;
 
 /// Maximum connections from one address, so that one client cannot lock out the members. Twice the number
 /// that six other members need if they share one address.
@@ -58,6 +59,8 @@ pub(crate) trait PeerHandler: Send + Sync + 'static {
     fn raft(&self) -> &SetOnce<Raft>;
     /// Returns the data folder, where received snapshots are stored.
     fn data(&self) -> &Path;
+    /// Returns the applied state, whose type a received snapshot gets.
+    fn state(&self) -> Arc<dyn State>;
     /// Returns where blocking file operations run.
     fn offload(&self) -> Offload;
     /// Records that a frame from this peer arrived.
@@ -204,7 +207,16 @@ async fn serve_purpose(
         },
         Purpose::Stream => tunnel::serve(connection, |header| handler.accept_stream(header)).await,
         Purpose::Snapshot => match wait_for_raft(handler.raft()).await {
-            Some(raft) => snapshot::receive(connection, &raft, handler.data(), handler.offload()).await,
+            Some(raft) => {
+                snapshot::receive(
+                    connection,
+                    &raft,
+                    handler.data(),
+                    handler.offload(),
+                    handler.state(),
+                )
+                .await
+            }
             None => Refusal::ClusterNotFormed.into(),
         },
     }

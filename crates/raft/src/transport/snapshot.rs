@@ -1,12 +1,12 @@
 //! Snapshot transfer: one connection, chunks in order, one response at the end.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use openraft::Snapshot;
 use openraft::error::{NetworkError, StreamingError, Unreachable};
-
 use openraft::network::RPCOption;
 use openraft::raft::SnapshotResponse;
 use regent_types::NodeId;
@@ -20,6 +20,7 @@ use crate::machine::Raft;
 use crate::membership::identity::NodeIdentity;
 use crate::offload::Offload;
 use crate::snapshot::{IncomingSnapshot, SnapshotFile};
+use crate::state::State;
 
 /// Size of one chunk in bytes. Both sides buffer one chunk.
 const CHUNK_BYTES: usize = 512 * 1024;
@@ -98,8 +99,9 @@ pub(crate) async fn receive(
     raft: &Raft,
     folder: &Path,
     offload: Offload,
+    like: Arc<dyn State>,
 ) -> ConnectionError {
-    let ack = match receive_file(&mut connection, raft, folder, offload).await {
+    let ack = match receive_file(&mut connection, raft, folder, offload, like).await {
         Ok(vote) => SnapshotAck::Done(vote.into()),
         Err(ReceiveError::Connection(error)) => return error,
         Err(ReceiveError::Local(why)) => {
@@ -135,6 +137,7 @@ async fn receive_file(
     raft: &Raft,
     folder: &Path,
     offload: Offload,
+    like: Arc<dyn State>,
 ) -> Result<Vote, ReceiveError> {
     let SnapshotFrame::Begin { vote, meta, size } = receive_frame(connection).await? else {
         return Err(ReceiveError::Local(
@@ -166,7 +169,7 @@ async fn receive_file(
             }
         }
     }
-    let file = incoming.finish().await?;
+    let file = incoming.finish(like).await?;
     let snapshot = Snapshot { meta, snapshot: file };
     let response = raft
         .install_full_snapshot(vote.into(), snapshot)

@@ -189,7 +189,7 @@ pub(crate) enum ProposeReply {
 pub(crate) struct Reply {
     /// Revision of its change set.
     pub(crate) revision: u64,
-    /// The result, for `regent_state::decode_applied`.
+    /// The result, for [`crate::Rules::decode_applied`].
     pub(crate) applied: Bytes,
 }
 

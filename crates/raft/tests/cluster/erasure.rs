@@ -7,11 +7,8 @@ use std::time::Duration;
 
 use regent_harness::until;
 use regent_raft::{Options, Storage};
-use regent_state::operation::SetSecret;
-use regent_state::record::{SecretOwner, SecretValue};
-use regent_state::{Caller, Operation, Request};
-use regent_types::{NodeId, SecretName, TokenId};
 
+use crate::names::Request;
 use crate::support::{Cluster, ONE_SLED, Test, soon, start};
 
 const VALUE: &str = "hunter2";
@@ -35,32 +32,13 @@ async fn deleted_secret_leaves_the_disk() -> Test {
     // A follower that is away must not hold up the leader.
     cluster.stop_node(3).await;
 
-    let propose = async |caller, operation| {
-        let request = Request {
-            caller,
-            idempotency: None,
-            operation,
-        };
-        cluster.nodes[&1]
-            .propose(&request, soon())
-            .await
-            .unwrap()
-            .applied
-            .unwrap();
-    };
-    propose(Caller::Node(NodeId(1)), Operation::RaiseFeatureLevel { level: 2 }).await;
-    let admin = Caller::Token(TokenId::new("root")?);
-    let key = SecretOwner::Templates.key(&SecretName::new("key")?);
-    let secret = SetSecret {
-        key: key.clone(),
-        value: SecretValue(VALUE.to_owned()),
-    };
-    propose(admin.clone(), Operation::SetSecret(secret)).await;
+    let propose = async |request| cluster.nodes[&1].propose(&request, soon()).await;
+    propose(Request::Set("key".to_owned(), VALUE.to_owned())).await?;
     until("a snapshot with the value", || {
         has_value(&data.join("snapshots")).then_some(())
     })
     .await;
-    propose(admin, Operation::DeleteSecret(key)).await;
+    propose(Request::Delete("key".to_owned())).await?;
     // A single search could miss the value while a file is replaced.
     let deleted = cluster.nodes[&1].view().applied_index;
     let is_newer = |snapshot: &PathBuf| {

@@ -145,6 +145,6 @@ async fn garbage_on_peer_port_affects_no_other_connection() -> Test {
         );
     }
     cluster.write(2, "undisturbed").await?.applied.unwrap();
-    assert_eq!(cluster.nodes[&2].read(soon()).await?.state.users().len(), 2);
+    assert_eq!(cluster.nodes[&2].read(soon()).await?.state.values.len(), 2);
     Ok(())
 }

@@ -7,7 +7,7 @@ use regent_harness::until;
 use regent_raft::{Alarm, DEFAULT_ELECTION_TIMEOUT, Options, Timing};
 use regent_types::NodeId;
 
-use crate::support::{CONDITION_TIMEOUT, Cluster, Test, failure, make_user, soon, start, within};
+use crate::support::{CONDITION_TIMEOUT, Cluster, Test, create, failure, soon, start, within};
 
 fn endless_lease() -> Timing {
     Timing {
@@ -18,7 +18,7 @@ fn endless_lease() -> Timing {
 
 async fn all_follow(cluster: &Cluster, leader: u64) {
     until("all nodes know the leader", || {
-        let knows = |node: &regent_raft::Node| node.leadership().borrow().leader == Some(NodeId(leader));
+        let knows = |node: &crate::support::Node| node.leadership().borrow().leader == Some(NodeId(leader));
         cluster.nodes.values().all(knows).then_some(())
     })
     .await;
@@ -51,7 +51,7 @@ async fn ended_leader_is_replaced_before_its_lease_expires() -> Test {
     // A node with a failing disk closes its port and its connections without a transfer of the leadership.
     cluster.disks[&leader].set_failing(true);
     let old = cluster.nodes.remove(&leader).unwrap();
-    let _ = old.propose(&make_user("maybe"), within(2_000)).await;
+    let _ = old.propose(&create("maybe"), within(2_000)).await;
     failure(&old).await;
     let new = cluster.leader().await;
     all_follow(&cluster, new).await;
@@ -72,7 +72,7 @@ async fn quickly_restarted_leader_causes_an_election() -> Test {
     // The leader ends without a transfer, and its proxy keeps accepting connections.
     cluster.disks[&leader].set_failing(true);
     let _ = cluster.nodes[&leader]
-        .propose(&make_user("maybe"), within(2_000))
+        .propose(&create("maybe"), within(2_000))
         .await;
     failure(&cluster.nodes[&leader]).await;
     cluster.stop_node(leader).await;

@@ -4,9 +4,12 @@
 
 mod erasure;
 mod identity;
-mod layers;
 mod leader_failure;
+mod names;
 mod replication;
 mod snapshots;
 mod support;
 mod time;
+
+// For `names`, which the unit tests also use.
+use regent_raft::{CodecError, Evaluation, ListedMember, Rules, State};

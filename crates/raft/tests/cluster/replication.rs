@@ -4,11 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use regent_harness::until;
-use regent_raft::{CallError, Health, Options, ProposeError, ReadError, Role, SnapshotPolicy, Storage};
+use regent_raft::{
+    CallError, Health, Options, ProposeError, ReadError, Role, SnapshotPolicy, State as _, Storage,
+};
 use regent_types::NodeId;
 use tokio::time::{Instant, sleep};
 
-use crate::support::{Cluster, Test, failure, make_user, soon, start, within};
+use crate::support::{Cluster, Test, create, failure, soon, start, within};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_takes_writes_and_linearizable_reads() -> Test {
@@ -22,7 +24,7 @@ async fn every_node_takes_writes_and_linearizable_reads() -> Test {
                 view.revision >= done.revision,
                 "node {reader} returned stale data"
             );
-            assert_eq!(view.state.users().len(), 1 + usize::try_from(writer)?);
+            assert_eq!(view.state.values.len(), 1 + usize::try_from(writer)?);
         }
     }
     let again = cluster.write(2, "user-1").await?;
@@ -38,7 +40,7 @@ async fn concurrent_writes_are_each_applied_once() -> Test {
     for n in 0..300_u64 {
         let node = cluster.nodes[&(n % 3 + 1)].clone();
         writes.push(tokio::spawn(async move {
-            node.propose(&make_user(&format!("user-{n}")), soon()).await
+            node.propose(&create(&format!("user-{n}")), soon()).await
         }));
     }
     let mut revisions = BTreeSet::new();
@@ -58,7 +60,7 @@ async fn isolated_leader_confirms_nothing() -> Test {
     let old = cluster.leader().await;
     let (leadership, view) = cluster.nodes[&old].confirm(soon()).await?;
     assert_eq!(leadership.node, NodeId(old));
-    assert_eq!(view.state.users().len(), 1);
+    assert_eq!(view.state.values.len(), 1);
     let follower = cluster.follower().await;
     assert!(matches!(
         cluster.nodes[&follower].confirm(soon()).await,
@@ -92,7 +94,7 @@ async fn without_quorum_requests_fail_before_deadline() -> Test {
         (alone.status().health == Health::NoQuorum).then_some(())
     })
     .await;
-    let error = alone.propose(&make_user("never"), soon()).await.unwrap_err();
+    let error = alone.propose(&create("never"), soon()).await.unwrap_err();
     assert_eq!(
         error,
         ProposeError::NoQuorum {
@@ -104,7 +106,7 @@ async fn without_quorum_requests_fail_before_deadline() -> Test {
         alone.read(soon()).await,
         Err(ReadError::NoQuorum { .. })
     ));
-    assert_eq!(alone.view().state.users().len(), 1, "stale reads still work");
+    assert_eq!(alone.view().state.values.len(), 1, "stale reads still work");
 
     let back = if leader == 1 { 2 } else { 1 };
     cluster.start_node(back).await;
@@ -114,7 +116,7 @@ async fn without_quorum_requests_fail_before_deadline() -> Test {
         .applied
         .unwrap();
     let seen = cluster.nodes[&leader].read(soon()).await?;
-    let names: Vec<String> = seen.state.users().keys().map(ToString::to_string).collect();
+    let names: Vec<String> = seen.state.values.keys().map(ToString::to_string).collect();
     assert_eq!(names, ["admin", "later"]);
     Ok(())
 }
@@ -167,7 +169,7 @@ async fn cluster_survives_restart_of_all_nodes() -> Test {
         cluster.start_node(node).await;
     }
     cluster.leader().await;
-    assert_eq!(cluster.nodes[&2].read(soon()).await?.state.users().len(), 2);
+    assert_eq!(cluster.nodes[&2].read(soon()).await?.state.values.len(), 2);
     assert_eq!(cluster.nodes[&1].cluster_id(), id);
     Ok(())
 }
@@ -335,9 +337,9 @@ async fn cluster_time_is_consistent_and_monotonic() -> Test {
     for node in cluster.nodes.values() {
         let view = node.wait_for(done.revision, soon()).await?;
         let now = node.cluster_now();
-        assert!(now >= view.state.now());
+        assert!(now >= view.state.log_time());
         assert!(
-            now - view.state.now() < 60_000,
+            now - view.state.log_time() < 60_000,
             "an estimate is close to what was stamped"
         );
         assert!(node.cluster_now() >= now);
@@ -355,7 +357,7 @@ async fn writes_around_a_refused_batch_take_effect_once() -> Test {
     cluster.nodes[&leader].disturb(regent_raft::Disturbance::Refusal(
         std::time::Duration::from_millis(200),
     ));
-    // More than one batch. A second evaluation after an installed first one would find its user.
+    // More than one batch. A second evaluation after an installed first one would find its name.
     let names: Vec<String> = (0..600).map(|n| format!("user-{n}")).collect();
     let writes = names.iter().map(|name| cluster.write(leader, name));
     let mut revisions = Vec::new();
@@ -378,7 +380,9 @@ async fn diverged_node_stops_serving() -> Test {
     let mut cluster = Cluster::start().await;
     cluster.connected().await;
     let odd = cluster.leader().await;
-    cluster.nodes[&odd].corrupt().await;
+    let mut wrong = crate::names::Names::clone(&cluster.nodes[&odd].view().state);
+    wrong.values.insert("admin".into(), "flipped".into());
+    cluster.nodes[&odd].corrupt(wrong).await;
     let other = cluster.follower().await;
     // The tables are first compared at index 1,024.
     for _ in 0..11 {
@@ -445,7 +449,7 @@ async fn failing_disk_stops_only_its_own_node() -> Test {
     let other = cluster.follower().await;
     // The broken disk is needed for this write at the latest if its node leads.
     let _ = cluster.nodes[&other]
-        .propose(&make_user("maybe"), within(2_000))
+        .propose(&create("maybe"), within(2_000))
         .await;
     let why = failure(&cluster.nodes[&broken]).await;
     assert!(!why.is_empty());

@@ -7,9 +7,9 @@ use std::path::Path;
 
 use regent_harness::until;
 use regent_raft::SnapshotPolicy;
-use regent_state::Operation;
 
-use crate::support::{Cluster, Test, make_user, soon, start};
+use crate::names::Request;
+use crate::support::{Cluster, Test, soon, start};
 
 /// Maximum attempts to create a situation in which a node needs a snapshot. openraft decides when the leader
 /// purges its log.
@@ -33,10 +33,7 @@ async fn stopped_node_leaves_a_snapshot_behind() -> Test {
 async fn few_large_entries_cause_a_snapshot() {
     let cluster = Cluster::start().await;
     let leader = cluster.leader().await;
-    let mut request = make_user("large");
-    if let Operation::CreateUser(user) = &mut request.operation {
-        user.password_hash = Some("x".repeat(600_000));
-    }
+    let request = Request::Create("large".to_owned(), "x".repeat(600_000));
     cluster.nodes[&leader].propose(&request, soon()).await.unwrap();
     until("a snapshot", || cluster.snapshots(leader).pop()).await;
 }
@@ -55,10 +52,7 @@ async fn large_entries_are_purged_by_their_size() -> Test {
     // The third snapshot shows that the purge after the second one was requested.
     for round in 0..3 {
         let before = cluster.snapshots(follower);
-        let mut request = make_user(&format!("large{round}"));
-        if let Operation::CreateUser(user) = &mut request.operation {
-            user.password_hash = Some("x".repeat(10_000));
-        }
+        let request = Request::Create(format!("large{round}"), "x".repeat(10_000));
         cluster.nodes[&leader].propose(&request, soon()).await?.applied?;
         until("a snapshot", || {
             let mut now = cluster.snapshots(follower).into_iter();

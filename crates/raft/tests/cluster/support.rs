@@ -10,19 +10,20 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use regent_harness::{timeouts, until};
 use regent_raft::{
-    ClusterSecret, MemoryDisk, Node, Options, PeerService, ProposeError, Proposed, SnapshotPolicy,
-    StartError, Storage, Tcp, Timing,
+    ClusterSecret, MemoryDisk, Options, PeerService, ProposeError, SnapshotPolicy, StartError, State as _,
+    Storage, Tcp, Timing,
 };
-use regent_state::Idempotency;
-use regent_state::operation::{CreateUser, InitCluster};
-use regent_state::{Caller, Operation, Request};
-use regent_types::{NodeId, TokenId, UserName};
+use regent_types::NodeId;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use crate::names::{Exists, Names, Request};
+
+pub(crate) type Node = regent_raft::Node<Names>;
+type Proposed = regent_raft::Proposed<Result<(), Exists>>;
 pub(crate) type Test = anyhow::Result<()>;
 
 /// Timeout for conditions. Far longer than necessary, so that only a bug exceeds it.
@@ -117,7 +118,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts three nodes, waits for a leader and initializes the cluster.
+    /// Starts three nodes, waits for a leader and creates the name `admin`.
     pub(crate) async fn start() -> Self {
         Self::start_with(SnapshotPolicy::default()).await
     }
@@ -145,18 +146,7 @@ impl Cluster {
             }
         }
         let leader = self.leader().await;
-        let init = InitCluster {
-            cluster_id: self.nodes[&leader].cluster_id().unwrap(),
-            admin: UserName::new("admin").unwrap(),
-            password_hash: None,
-            token: Some((TokenId::new("root").unwrap(), [7; 32])),
-        };
-        let request = Request {
-            caller: Caller::Node(NodeId(leader)),
-            idempotency: None,
-            operation: Operation::InitCluster(init),
-        };
-        let done = self.nodes[&leader].propose(&request, soon()).await.unwrap();
+        let done = self.write(leader, "admin").await.unwrap();
         done.applied.unwrap();
     }
 
@@ -240,18 +230,14 @@ impl Cluster {
         *self.nodes.keys().find(|id| **id != leader).unwrap()
     }
 
-    /// Creates a user through node `id`.
+    /// Creates a name through node `id`.
     pub(crate) async fn write(&self, id: u64, name: &str) -> Result<Proposed, ProposeError> {
-        self.nodes[&id].propose(&make_user(name), soon()).await
+        self.nodes[&id].propose(&create(name), soon()).await
     }
 
-    /// Creates a user while the leader may change. If the outcome is unknown, retries with the same idempotency key.
+    /// Creates a name while the leader may change. If the outcome is unknown, retries.
     pub(crate) async fn write_across_election(&self, id: u64, name: &str) -> Result<Proposed, ProposeError> {
-        let mut request = make_user(name);
-        request.idempotency = Some(Idempotency {
-            key: rand::random(),
-            body: [0; 16],
-        });
+        let request = Request::Set(name.to_owned(), String::new());
         let deadline = soon();
         loop {
             match self.nodes[&id].propose(&request, deadline).await {
@@ -261,7 +247,7 @@ impl Cluster {
         }
     }
 
-    /// Creates `count` users through the leader, one after the other.
+    /// Creates `count` names through the leader, one after the other.
     pub(crate) async fn write_many(&self, prefix: &str, count: usize) {
         let leader = self.leader().await;
         for n in 0..count {
@@ -282,7 +268,7 @@ impl Cluster {
         found
     }
 
-    /// Waits until all running nodes have applied the same entries, and returns the users.
+    /// Waits until all running nodes have applied the same entries, and returns the names.
     pub(crate) async fn converge(&self) -> BTreeSet<String> {
         until("all nodes have applied the same", || {
             let mut indexes: Vec<u64> = self
@@ -294,7 +280,7 @@ impl Cluster {
             (indexes.len() == 1).then_some(())
         })
         .await;
-        let mut all: Vec<BTreeSet<String>> = self.nodes.values().map(users).collect();
+        let mut all: Vec<BTreeSet<String>> = self.nodes.values().map(names).collect();
         let digests: BTreeSet<u64> = self
             .nodes
             .values()
@@ -309,27 +295,14 @@ pub(crate) async fn start(options: Options) -> Result<Node, StartError> {
     Node::start(options, Arc::new(Echo)).await
 }
 
-pub(crate) fn make_user(name: &str) -> Request {
-    Request {
-        caller: Caller::Token(TokenId::new("root").unwrap()),
-        idempotency: None,
-        operation: Operation::CreateUser(CreateUser {
-            name: UserName::new(name).unwrap(),
-            password_hash: Some("$test$".to_owned()),
-            role: regent_state::record::Role::User,
-            quota: regent_state::record::Quota::default(),
-        }),
-    }
+pub(crate) fn create(name: &str) -> Request {
+    Request::Create(name.to_owned(), String::new())
 }
 
-pub(crate) fn users(node: &Node) -> BTreeSet<String> {
-    node.view()
-        .state
-        .users()
-        .keys()
-        .map(ToString::to_string)
-        .filter(|name| name != "admin")
-        .collect()
+pub(crate) fn names(node: &Node) -> BTreeSet<String> {
+    let view = node.view();
+    let names = view.state.values.keys().map(ToString::to_string);
+    names.filter(|name| name != "admin").collect()
 }
 
 /// Waits until the node has failed, and returns the reason.

@@ -11,7 +11,6 @@ use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
-use regent_raft::Backup;
 use regent_state::Permission;
 use regent_state::operation::AuditedRequest;
 use regent_types::cluster::RecoveryKey;
@@ -26,6 +25,7 @@ use crate::api::openapi::{Binary, WriteProblems};
 use crate::api::query::{Consistency, NoQuery, Query, Read};
 use crate::api::response;
 use crate::recovery::encryption;
+use crate::replica::Backup;
 use crate::request::ReadRequest;
 
 /// Concurrent backups per process. Each occupies a thread and keeps an old state in memory.
@@ -124,7 +124,7 @@ pub(super) async fn get(request: ReadRequest, Query(query): Query<BackupQuery>) 
         ));
     };
     let backup = snapshot.view.backup();
-    let name = format!("regent-{cluster}-{}.backup", backup.revision());
+    let name = format!("regent-{cluster}-{}.backup", backup.state.revision());
     if is_stale {
         try_audit(&request).await?;
     } else {

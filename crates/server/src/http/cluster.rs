@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::Response;
-use regent_raft::View;
 use regent_state::Permission;
 use regent_state::operation::AuditedRequest;
 use regent_state::record::Restored;
@@ -24,6 +23,7 @@ use crate::app::AppState;
 use crate::cluster::REQUEST_DEADLINE;
 use crate::leader::client::LeaderChangeError;
 use crate::problems::Readers;
+use crate::replica::View;
 use crate::request::{ReadRequest, WriteRequest};
 use crate::status::{self, tolerance};
 
@@ -118,7 +118,7 @@ pub(super) async fn unfreeze(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
     Ok(response::json(
         StatusCode::OK,
         done.revision,
-        &cluster_status(app, &*app.read().await?),
+        &cluster_status(app, &app.read().await?),
     ))
 }
 
@@ -134,7 +134,7 @@ pub(super) async fn confirm_accounts(
 ) -> Result<Response> {
     let done = request.propose(regent_state::Operation::ConfirmAccounts).await?;
     let app = &request.app;
-    let cluster = cluster_status(app, &*app.read().await?);
+    let cluster = cluster_status(app, &app.read().await?);
     Ok(response::json(StatusCode::OK, done.revision, &cluster))
 }
 
@@ -151,7 +151,7 @@ pub(super) async fn give_up_store(
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(regent_state::Operation::GiveUpStore(id)).await?;
-    let status = cluster_status(&request.app, &*request.app.read().await?);
+    let status = cluster_status(&request.app, &request.app.read().await?);
     Ok(response::json(StatusCode::OK, done.revision, &status))
 }
 

@@ -6,7 +6,6 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{Request, StatusCode};
 use axum::response::Response;
-use regent_raft::View;
 use regent_state::operation::{JoinMachine, NewNode};
 use regent_state::{Operation, Rejection, record};
 use regent_types::cluster::{JoinResponse, JoinedMember};
@@ -22,6 +21,7 @@ use crate::cluster::wall_now;
 use crate::ids;
 use crate::leader::node_info;
 use crate::membership::join::folder_name;
+use crate::replica::View;
 use crate::request::Committed;
 
 /// Maximum length of a node address, in bytes.

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_raft::View;
 use regent_state::record::Session;
 use regent_state::{Permission, State};
 use regent_types::duration::HumanDuration;
@@ -13,6 +12,7 @@ use utoipa::IntoParams;
 
 use super::wait::Wait;
 use crate::app::AppState;
+use crate::replica::View;
 use crate::request::WriteRequest;
 
 /// Query of `POST /sessions`.
@@ -33,7 +33,7 @@ pub(super) async fn settle(
     request: &WriteRequest,
     created: &Session,
     revision: Revision,
-) -> Option<(Arc<View>, Arc<Session>)> {
+) -> Option<(View, Arc<Session>)> {
     let is_settled =
         |state: &State| latest(state, created).is_none_or(|session| !session.state.is_transitional());
     let read = wait.until(request, revision, &is_settled).await?;

@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_raft::{CallError, Node, ReadError};
-use regent_state::faults::{self, Fault};
+use regent_faults::Fault;
+use regent_raft::{CallError, ReadError};
 use regent_state::record::WaiterLocation;
 use regent_types::frame::StreamOpenFrame;
 use regent_types::stream::StreamTarget;
@@ -17,8 +17,8 @@ use tokio::time::Instant;
 use super::node_info::NodeInfo;
 use super::peer_service::{AGENT_PROBE_TIMEOUT, RequestHandler};
 use super::protocol::{LeaderResponse, NodeRequest, decode, encode};
-
 use crate::agents::registry::ProbeResult;
+use crate::replica::Node;
 
 /// Timeout for a request to the leader, retries included.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -235,7 +235,7 @@ impl LeaderClient {
     ) -> Result<T, ReadError> {
         let mut last_error = ReadError::Timeout;
         while Instant::now() < deadline {
-            if !faults::seeded(Fault::KeepaliveUnconfirmed) {
+            if !regent_faults::seeded(Fault::KeepaliveUnconfirmed) {
                 self.node.check_available()?;
             }
             match self.try_call(&request, deadline).await {

@@ -68,7 +68,7 @@ impl LeaseClock {
         self.leadership
     }
 
-    /// Keeps the deadlines under another leadership. This is a fault that tests inject; see [`regent_state::faults`].
+    /// Keeps the deadlines under another leadership. This is a fault that tests inject; see [`regent_faults`].
     pub(crate) fn continue_under(&mut self, leadership: Leadership) {
         self.leadership = leadership;
     }

@@ -11,9 +11,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use regent_faults::Fault;
 use regent_raft::time::system::{boot_ms, millis};
-use regent_raft::{Node, ProposeError, ReadError, TransferError, View};
-use regent_state::faults::{self, Fault};
+use regent_raft::{ProposeError, ReadError, TransferError};
 use regent_state::record::WaiterLocation;
 use regent_state::{Caller, Leadership, Operation, Rejection, Request};
 use regent_types::{AgentId, FencingToken, LeaseName, NodeId, SessionName};
@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::activity::SessionActivity;
 use super::protocol::LeaderResponse;
 use super::state::{Expired, LeaderState};
+use crate::replica::{Node, View};
 
 /// Timeout for proposing expired leases. They expire again later if the proposal fails.
 const EXPIRE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -57,7 +58,7 @@ impl LeaderService {
         let node = self.node()?;
         let own = node.leadership().borrow().own;
         let leadership = if let Some(own) = own
-            && faults::seeded(Fault::KeepaliveUnconfirmed)
+            && regent_faults::seeded(Fault::KeepaliveUnconfirmed)
         {
             own
         } else {
@@ -65,7 +66,7 @@ impl LeaderService {
         };
         let (mut state, view) = self.lock_state(leadership)?;
         // A slow round can succeed during a gap. A lease that is overdue then is not lost: its TTL will restart.
-        if !state.has_quorum() && !faults::seeded(Fault::KeepaliveUnconfirmed) {
+        if !state.has_quorum() && !regent_faults::seeded(Fault::KeepaliveUnconfirmed) {
             return Err(ReadError::Timeout);
         }
         Ok(state.renew(&view.state, leases, boot_ms()))
@@ -148,7 +149,7 @@ impl LeaderService {
         self.node.get().ok_or_else(starting)
     }
 
-    fn lock_current_state(&self) -> Result<(MappedMutexGuard<'_, LeaderState>, Arc<View>), ReadError> {
+    fn lock_current_state(&self) -> Result<(MappedMutexGuard<'_, LeaderState>, View), ReadError> {
         let leadership = self.node()?.leadership().borrow().own;
         self.lock_state(leadership.ok_or_else(not_leading)?)
     }
@@ -160,7 +161,7 @@ impl LeaderService {
     fn lock_state(
         &self,
         leadership: Leadership,
-    ) -> Result<(MappedMutexGuard<'_, LeaderState>, Arc<View>), ReadError> {
+    ) -> Result<(MappedMutexGuard<'_, LeaderState>, View), ReadError> {
         let node = self.node()?;
         let mut guard = self.state.lock();
         let view = node.view();
@@ -168,7 +169,7 @@ impl LeaderService {
         match guard.as_mut() {
             Some(state) if state.clock.leadership() == leadership => state.follow(&view.state, now),
             Some(state) if state.clock.leadership() > leadership => return Err(not_leading()),
-            Some(state) if faults::seeded(Fault::LeaseClockLivesOn) => {
+            Some(state) if regent_faults::seeded(Fault::LeaseClockLivesOn) => {
                 state.clock.continue_under(leadership);
                 state.follow(&view.state, now);
             }
@@ -185,7 +186,7 @@ impl LeaderService {
             state.as_mut().expect("every arm above leaves a state")
         });
         // Restarted TTLs would hide both faults from the checkers.
-        if !faults::seeded(Fault::ForeignExpiry) && !faults::seeded(Fault::LeaseClockLivesOn) {
+        if !regent_faults::seeded(Fault::ForeignExpiry) && !regent_faults::seeded(Fault::LeaseClockLivesOn) {
             state.observe_quorum(node.leads_with_quorum(), now, millis(node.election_timeout()));
         }
         Ok((state, view))
@@ -283,7 +284,7 @@ async fn expire(node: &Node, leadership: Leadership, expired: Expired) -> Result
         operation,
     };
     let mut proposed = node.propose(&request, Instant::now() + EXPIRE_TIMEOUT).await;
-    if faults::seeded(Fault::ForeignExpiry) && proposed.is_err() {
+    if regent_faults::seeded(Fault::ForeignExpiry) && proposed.is_err() {
         proposed = node.propose(&request, Instant::now() + EXPIRE_TIMEOUT).await;
     }
     match proposed.map(|proposed| proposed.applied) {

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use regent_raft::Node;
 use regent_types::NodeId;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::leader::client::LeaderClient;
 use crate::leader::node_info::NodeInfo;
+use crate::replica::Node;
 
 /// Interval at which each member is asked.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

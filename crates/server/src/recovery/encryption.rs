@@ -8,8 +8,10 @@ use std::path::{Path, PathBuf};
 use age::pq::{Identity, Recipient};
 use age::secrecy::ExposeSecret as _;
 use age::{DecryptError, Decryptor, Encryptor};
-use regent_raft::{Backup, SnapshotError};
+use regent_raft::SnapshotError;
 use regent_state::record::{KeyPart, RecoveryKey};
+
+use crate::replica::Backup;
 
 /// Beginning of an encrypted file.
 const MAGIC: &[u8] = b"age-encryption.org/";
@@ -55,7 +57,7 @@ pub fn recipient_of(key: &RecoveryKey) -> String {
 
 /// Writes a backup. If it contains a recovery key, only that and the key of `other` open it.
 pub(crate) fn write(backup: &Backup, other: Option<Recipient>, output: impl Write) -> io::Result<()> {
-    let Some(key) = backup.state().recovery_key() else {
+    let Some(key) = backup.state.recovery_key() else {
         return backup.write_to(output);
     };
     let mut recipients = vec![identity(key.newest()).to_public()];
@@ -76,7 +78,7 @@ pub fn read(path: &Path, mut input: impl Read, key: Option<&RecoveryKey>) -> Res
         let backup = Backup::read(path, input)?;
         // The restored cluster would take it for granted that the operator has its key.
         if key
-            .zip(backup.state().recovery_key())
+            .zip(backup.state.recovery_key())
             .is_some_and(|(given, own)| !given.includes(own) && !own.includes(given))
         {
             return Err(ReadError::WrongKey(path.to_owned()));
@@ -123,7 +125,7 @@ mod tests {
                 let key = parse_key(fs::read_to_string(folder.join("recovery-key")).unwrap().trim());
                 let path = folder.join("state.backup");
                 let backup = read(&path, fs::File::open(&path).unwrap(), key.as_ref()).unwrap();
-                missing.retain(|kind| backup.state().empty_tables().any(|empty| empty == *kind));
+                missing.retain(|kind| backup.state.empty_tables().any(|empty| empty == *kind));
             }
         }
         assert!(

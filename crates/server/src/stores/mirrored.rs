@@ -4,16 +4,15 @@
 
 use bytes::Bytes;
 use futures::future::join_all;
-use regent_raft::Node;
 use regent_state::State;
 use regent_state::operation::Upload;
 use regent_state::record::{Repository, RepositorySize};
-use regent_types::SaveId;
 use regent_types::id::{FileHash, FileName};
 use regent_types::save::list::FileList;
-use regent_types::{RepositoryId, StoreId};
+use regent_types::{RepositoryId, SaveId, StoreId};
 
 use super::{FileAction, FileRequest, HomeStore, Range, StoreError, remote};
+use crate::replica::Node;
 
 /// A repository, as this node reaches it.
 pub(crate) struct Mirrored<'a> {

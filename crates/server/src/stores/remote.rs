@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::FutureExt as _;
-use regent_raft::{Node, Stream, StreamHandler};
+use regent_raft::{Stream, StreamHandler};
 use regent_types::NodeId;
 use regent_types::save::MAX_FILE_BYTES;
 use serde_json::json;
@@ -17,6 +17,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use super::{FileRequest, HomeStore, StoreError};
+use crate::replica::Node;
 
 /// Timeout of a request to one store. Agents try another node a little later.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);

@@ -7,12 +7,12 @@
 
 use std::sync::Arc;
 
+use regent_faults::Fault;
 use regent_types::level::Since;
 use regent_types::{AgentId, CommandId, Epoch, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::{delete_if_stray, failure, finish, next_run};
-use crate::faults::{self, Fault};
 use crate::limits::{
     ACK_TIMEOUT_MS, ACK_TIMEOUT_V2_MS, MAX_AUTOMATIC_RUNS, MAX_STOP_RUNS, MAX_UNANSWERED, WAIT_INTERVAL_MS,
     backoff, bounded_json, cut, stop_backoff,
@@ -20,8 +20,7 @@ use crate::limits::{
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::record::{Action, Command, CommandState, Connection, Timestamp};
-use crate::sessions::commands as effects;
-use crate::sessions::hosts;
+use crate::sessions::{commands as effects, hosts};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
@@ -367,7 +366,7 @@ fn fail(txn: &mut Txn<'_>, command: &Command, error: &str, retryable: bool) -> A
 fn current_run(txn: &Txn<'_>, report: &CommandReport) -> Result<Option<Arc<Command>>, Rejection> {
     txn.authorize(Permission::ActAsCluster)?;
     if leading_connection(txn.state(), &report.agent).is_none_or(|c| c.epoch != report.epoch)
-        && !faults::seeded(Fault::EpochUnchecked)
+        && !regent_faults::seeded(Fault::EpochUnchecked)
     {
         return Err(Rejection::Superseded);
     }

@@ -9,9 +9,9 @@
 
 use std::sync::Arc;
 
+use regent_faults::Fault;
 use regent_types::{AgentId, FencingToken, LeaseName, Principal, SessionName};
 
-use crate::faults::{self, Fault};
 use crate::outcome::Rejection;
 use crate::record::{HostGrant, Lease, RenewedBy, Session};
 use crate::state::State;
@@ -38,7 +38,7 @@ impl State {
     pub fn lease_of_copy(&self, session: &Session) -> Option<&Arc<Lease>> {
         let grant = session.host_grant().filter(|grant| !grant.has_ended)?;
         let lease = self.host_lease(&grant.agent)?;
-        (lease.token == grant.token && !faults::seeded(Fault::HostLeaseIgnored)).then_some(lease)
+        (lease.token == grant.token && !regent_faults::seeded(Fault::HostLeaseIgnored)).then_some(lease)
     }
 
     /// Returns true if a copy of the session may still run under a lease that is not revoked. A stop can then prove its end.

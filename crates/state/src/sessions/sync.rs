@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use regent_faults::Fault;
 use regent_types::session::SessionState as StateKind;
 use regent_types::{AgentId, CommandId};
 
@@ -17,7 +18,6 @@ use super::reports::apply_report;
 use super::sleep;
 use super::strays::{Ids, is_foreign, stop_stray};
 use crate::commands;
-use crate::faults::{self, Fault};
 use crate::limits::{
     HIBERNATE_TIMEOUT_MS, SEND_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS,
 };
@@ -33,7 +33,7 @@ pub(crate) fn agent_connected(
     reports: Option<&[ReportedSession]>,
     seed: &CommandId,
 ) {
-    if faults::seeded(Fault::PendingCommandsLost) {
+    if regent_faults::seeded(Fault::PendingCommandsLost) {
         for command in txn.state().queue(agent).cloned().collect::<Vec<_>>() {
             commands::finish(txn, &command, commands::cancelled(txn, "lost"));
         }
@@ -41,7 +41,9 @@ pub(crate) fn agent_connected(
 
     let mut ids = Ids::new(seed.clone());
     let waiting = match reports {
-        Some(_) if faults::seeded(Fault::SessionsNotAdopted) => apply_reports(txn, agent, &[], &mut ids),
+        Some(_) if regent_faults::seeded(Fault::SessionsNotAdopted) => {
+            apply_reports(txn, agent, &[], &mut ids)
+        }
         Some(reports) => apply_reports(txn, agent, reports, &mut ids),
         None => sessions_in(txn, agent, StateKind::is_transitional),
     };
@@ -90,7 +92,7 @@ fn apply_reports(
     if let Some(missing) = mismatches
         .iter()
         .find(|mismatch| mismatch.is_missing_exclusive(state))
-        && !faults::seeded(Fault::NotFoundTrusted)
+        && !regent_faults::seeded(Fault::NotFoundTrusted)
     {
         let reason = format!(
             "agent {agent} no longer finds the exclusive session {}",

@@ -7,6 +7,9 @@
 
 use std::sync::Arc;
 
+use regent_faults::Fault;
+pub use regent_types::consensus::Installation;
+
 use super::changes::{
     ChangeSet, EventRecord, ManifestSource, NewEvent, NewResult, Put, PutIndex, digest_after,
 };
@@ -15,7 +18,6 @@ use super::events::{EVENT_RETENTION_MS, MAX_EVENT_BYTES, MAX_EVENTS};
 use super::share::{share_session, share_with_current};
 use super::tables::AnyRecord;
 use crate::event::{Event, EventId};
-use crate::faults::{self, Fault};
 use crate::level::check_level;
 use crate::outcome::{Applied, Outcome};
 use crate::state::State;
@@ -25,16 +27,6 @@ use crate::usage::NewUsage;
 /// Maximum number of old events that one change set drops, so that the first write after a long pause is not slow.
 const MAX_DROPPED_EVENTS: usize = 1_000;
 
-/// Result of [`State::install`]. It is the same on all nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[must_use]
-pub enum Installation {
-    /// The state has all changes of the set.
-    Installed,
-    /// The set was evaluated on another state. Nothing has changed.
-    Void,
-}
-
 impl State {
     /// Installs the [changes of an evaluation](crate::Evaluation::changes), if they continue this state.
     ///
@@ -43,7 +35,7 @@ impl State {
     /// be installed.
     pub fn install(&mut self, changes: &[u8]) -> Result<Installation, CodecError> {
         let set: ChangeSet = codec::decode(changes)?;
-        if set.parent != self.digest && !faults::seeded(Fault::ParentUnchecked) {
+        if set.parent != self.digest && !regent_faults::seeded(Fault::ParentUnchecked) {
             return Ok(Installation::Void);
         }
 

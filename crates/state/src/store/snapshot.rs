@@ -12,10 +12,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use arcstr::ArcStr;
+use regent_faults::Fault;
+use regent_types::{HomeId, Revision};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
-
-use regent_types::{HomeId, Revision};
 
 use self::command_indexes::CommandIndexBuilder;
 use super::codec::{self, CodecError, MAX_ENCODED};
@@ -23,7 +23,6 @@ use super::idempotency::RecordedResult;
 use super::share::{RecentValues, share_with_current};
 use super::tables::{AnyRecord, Writable as _};
 use crate::event::{Event, EventId};
-use crate::faults::{self, Fault};
 use crate::record::Command;
 use crate::state::State;
 
@@ -114,7 +113,7 @@ impl State {
 
     fn items(&self) -> impl Iterator<Item = Item> {
         let is_dropped = |record: &AnyRecord| {
-            faults::seeded(Fault::SnapshotDropsTable) && matches!(record, AnyRecord::Lease(_))
+            regent_faults::seeded(Fault::SnapshotDropsTable) && matches!(record, AnyRecord::Lease(_))
         };
         let records = self.tables.all().filter(move |record| !is_dropped(record));
         let recorded = self.recorded.by_key.values().cloned();
