@@ -15,22 +15,17 @@ use regent_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::leases::queue;
+use crate::leases::{self, queue};
 use crate::limits::{MAX_AGENTS, cut};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{self, Permission};
 use crate::record::{
-    Agent, Audience, Capabilities, Capacity, Connection, Disk, FolderIds, HomeState, Labels, Lease,
-    RenewedBy, Scheduling, SessionState, SetByOperator, Subject, Usage, WaiterLocation,
+    Agent, Audience, Capabilities, Capacity, Connection, Disk, FolderIds, Labels, Lease, RenewedBy,
+    Scheduling, SetByOperator, Subject, Usage, WaiterLocation,
 };
-use crate::sessions::exclusive::PreviousAgent;
-use crate::sessions::loss_policy::may_be_restored;
-use crate::sessions::reported::ReportedSession;
-use crate::sessions::{hosts, sync};
-use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
-use crate::{homes, leases, tokens};
+use crate::{reactions, tokens};
 
 pub(crate) mod copies;
 pub(crate) mod record;
@@ -93,7 +88,7 @@ pub struct AgentConnected {
     /// Process through which the replica waits for the lease from now on.
     pub at: WaiterLocation,
     /// All sessions that the agent has. `None` if it does not report them.
-    pub sessions: Option<Vec<ReportedSession>>,
+    pub sessions: Option<reactions::Inventory>,
     /// Prefix for the ids of the commands that reconciliation creates: `{seed}-{n}`.
     pub command_seed: CommandId,
 }
@@ -268,78 +263,15 @@ fn describe(mut agent: Agent, op: &RegisterAgent, by_operator: bool) -> Agent {
 pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
     txn.authorize(Permission::DeleteAgent)?;
     let agent = find(txn, id)?;
-    let live = agent.allocated.live();
-    if live > 0 && !force {
-        return Err(Rejection::WrongState(format!(
-            "agent {id} has {live} live sessions; drain it first, or use --force to lose them"
-        )));
-    }
-    if !force {
-        require_no_homes(txn.state(), id)?;
-    }
-    if live > 0
-        && agent.scheduling == Scheduling::Eligible
-        && txn.state().sessions_of_agent(id).any(|session| {
-            session.options.is_movable()
-                || session.state.is_restoring()
-                || may_be_restored(txn.state(), session)
-        })
-    {
-        // Its sessions must not be placed on it again.
-        txn.put(
-            EventKind::AgentScheduling,
-            Agent {
-                scheduling: Scheduling::Cordoned,
-                ..agent
-            },
-        );
-    }
-    hosts::give_up(txn, id, "was deleted");
+    reactions::check_agent_deletion(txn.state(), &agent, force)?;
+    reactions::agent_lost(txn, agent);
     leases::end_with_agent(txn, id);
     leases::remove_owner(txn, &Principal::Agent(id.clone()), "its agent was deleted");
     let agent = find(txn, id)?;
     txn.remove::<Agent>(EventKind::AgentDeleted, id, "");
-    homes::continue_deletions(txn, id);
+    reactions::agent_deleted(txn, id);
     tokens::revoke_all(txn, &Subject::Agent(id.clone()), |_| true);
     Ok(Arc::new(agent).into())
-}
-
-/// Rejects the deletion of an agent that has persistent, used or unknown homes on its own disk.
-fn require_no_homes(state: &State, id: &AgentId) -> Result<(), Rejection> {
-    let local_homes = || state.homes_of_agent(id).filter(|home| home.storage.is_none());
-    let kept = local_homes()
-        .filter(|home| home.state == HomeState::Persistent || state.session_in(home).is_some())
-        .count();
-    if kept > 0 {
-        return Err(Rejection::WrongState(format!(
-            "agent {id} has {kept} persistent homes or homes of sleeping sessions; see `regent home list --agent {id}`. \
-             A drain, or `regent agent lost`, moves those that are saved: try again once they have moved. Delete those that \
-             stay, or leave them behind with `regent agent delete {id} --force`"
-        )));
-    }
-
-    let set_aside = state
-        .saved_homes_on(id)
-        .find(|home| home.saves.is_set_aside_on(id));
-    if let Some(home) = set_aside {
-        return Err(Rejection::WrongState(format!(
-            "agent {id} keeps the former folder of home {} (id {}) of {}, because no save has some of its files. Make those \
-             readable or delete them, or leave them behind with `regent agent delete {id} --force`: {}",
-            home.record.name, home.record.id, home.record.user, home.saves.jobs.errors[id]
-        )));
-    }
-
-    let unknown = local_homes()
-        .filter(|home| home.state == HomeState::Unknown)
-        .count();
-    if unknown > 0 {
-        return Err(Rejection::WrongState(format!(
-            "agent {id} has {unknown} unknown homes, which may have no other copy. An admin sees them in \
-             `regent home list --agent {id}`, and can assign or delete them. \
-             `regent agent delete {id} --force` leaves them behind"
-        )));
-    }
-    Ok(())
 }
 
 /// Cordons, uncordons or drains an agent. Only this operation changes the scheduling of an agent.
@@ -352,7 +284,7 @@ pub(crate) fn set_scheduling(
     txn.authorize(Permission::ScheduleAgent)?;
     let mut agent = find(txn, id)?;
     if matches!(scheduling, Scheduling::Draining { .. }) && deadline_ms.is_some() {
-        check_not_stranded(txn.state(), id)?;
+        reactions::check_drain_deadline(txn.state(), id)?;
     }
     agent.scheduling = match scheduling {
         Scheduling::Draining { .. } => Scheduling::Draining {
@@ -361,22 +293,8 @@ pub(crate) fn set_scheduling(
         Scheduling::Eligible | Scheduling::Cordoned => scheduling,
     };
     let agent = txn.put(EventKind::AgentScheduling, agent);
-    hosts::announce_drain(txn, &agent);
+    reactions::agent_scheduling_changed(txn, &agent);
     Ok(agent.into())
-}
-
-/// Rejects a deadline that would stop a program which could start nowhere else until an operator installs something.
-fn check_not_stranded(state: &State, id: &AgentId) -> Result<(), Rejection> {
-    let mut stranded = state.stranded_by_drift(id);
-    stranded.retain(|one| one.session.state.sleep().is_none() && !one.session.state.is_ending());
-    let Some(first) = stranded.first() else {
-        return Ok(());
-    };
-    Err(Rejection::WrongState(cut(format!(
-        "nothing was stopped, because {} could start on no other agent. Install what those lack, or hibernate first. Obstacles: {}",
-        first.summary(stranded.len()),
-        first.reason
-    ))))
 }
 
 /// Accepts a connection. One without a replica name leads immediately. A replica leads if it holds the lease
@@ -468,11 +386,11 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
         queue::connection_replaced(txn, &lease_name, &op.replica, epoch, op.at);
     }
     if token.is_some() {
-        homes::saves::moves::agent_returned(txn, &op.agent);
+        reactions::agent_returned(txn, &op.agent);
     }
     if is_other_boot && !regent_faults::seeded(Fault::NotFoundTrusted) {
         // A restarted machine cannot be told from a copy of one that still runs. A new data folder knows no earlier program.
-        hosts::revoke_lease(
+        reactions::host_lease_revoked(
             txn,
             &op.agent,
             &format!(
@@ -482,17 +400,16 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
         );
     } else if runtime_changed {
         // The new runtime cannot stop, and does not report, a program that the old one still runs.
-        hosts::revoke_lease(
+        reactions::host_lease_revoked(
             txn,
             &op.agent,
             &format!("the runtime of agent {} has changed", op.agent),
         );
     }
     if token.is_some() {
-        sync::agent_connected(txn, &op.agent, op.sessions.as_deref(), &op.command_seed);
-        homes::continue_deletions(txn, &op.agent);
+        reactions::agent_leads(txn, &op.agent, op.sessions.as_ref(), &op.command_seed);
     } else if lost_leadership {
-        sync::agent_offline(txn, &op.agent);
+        reactions::agent_has_no_leader(txn, &op.agent);
     }
     tokens::retire_former(txn, &op.agent, &op.token);
     Ok(Outcome::Connected { epoch, token })
@@ -572,26 +489,11 @@ fn can_take_lease(txn: &Txn<'_>, name: &LeaseName, replica: &ReplicaName) -> boo
 /// Returns why the agent cannot change its runtime: a session may be running on the old one, or another replica uses it
 /// and would start every session a second time.
 fn runtime_conflict(txn: &Txn<'_>, agent: &Agent, op: &AgentConnected) -> Option<String> {
-    if let Some(session) = running_session(txn, &op.agent) {
+    if let Some(session) = reactions::running_session(txn.state(), &op.agent) {
         return Some(format!("session {session} runs"));
     }
     let other = agent.connections.keys().find(|replica| **replica != op.replica)?;
     Some(format!("replica {other} is"))
-}
-
-/// Returns a session that may be running, because its start command was sent.
-fn running_session(txn: &Txn<'_>, agent: &AgentId) -> Option<regent_types::SessionName> {
-    let state = txn.state();
-    let mut sessions = state.sessions_of_agent(agent);
-    sessions
-        .find(|s| {
-            !s.state.is_final()
-                && !matches!(
-                    s.state,
-                    SessionState::Pending { .. } | SessionState::Restoring { .. }
-                )
-        })
-        .map(|s| s.name.clone())
 }
 
 /// Closes a connection. Stale if it was superseded.
@@ -663,35 +565,9 @@ pub(crate) fn drop_connection(
         txn.remove::<Lease>(lease_ends, &lease_name, reason);
     }
     if led || offline {
-        sync::agent_offline(txn, id);
+        reactions::agent_has_no_leader(txn, id);
     }
     true
-}
-
-/// Starts the exclusive sessions of expired leases `host/{id}` again. `has_failed` is false for a lease that was revoked.
-pub(crate) fn host_leases_expired(txn: &mut Txn<'_>, expired: &[(AgentId, bool)]) {
-    for (id, has_failed) in expired {
-        let reason = format!("agent {id} did not renew its host lease in time");
-        // A dead machine would count as online until its heartbeat timeout, and get its sessions back.
-        if hosts::unassign_exclusive(txn, id, &reason) && *has_failed {
-            let connections = txn.state().agent(id).map(|agent| agent.connections.clone());
-            for (replica, connection) in connections.unwrap_or_default() {
-                let why = "its host lease expired";
-                drop_connection(txn, id, &replica, connection.epoch, EventKind::LeaseReleased, why);
-            }
-        }
-    }
-    for (id, has_failed) in expired {
-        hosts::complete_stops(txn, id);
-        let is_announced = txn.state().agent(id).is_some_and(|agent| agent.is_shutting_down);
-        let may_leave = *has_failed && !is_announced && !txn.state().replacement_is_paused();
-        let previous_agent = if may_leave {
-            PreviousAgent::MayLeave
-        } else {
-            PreviousAgent::Await
-        };
-        hosts::place_exclusive(txn, id, previous_agent);
-    }
 }
 
 /// Handles the release of `agent/{id}` by the leading replica. The agent has no leader until the next replica takes
@@ -702,7 +578,7 @@ pub(crate) fn leader_released(txn: &mut Txn<'_>, id: &AgentId) {
     };
     if agent.leader.take().is_some() {
         txn.put(EventKind::AgentUpdated, agent);
-        sync::agent_offline(txn, id);
+        reactions::agent_has_no_leader(txn, id);
     }
 }
 

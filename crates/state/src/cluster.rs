@@ -12,10 +12,9 @@ use crate::policy::Permission;
 use crate::record::{Cluster, Quota, RecoveryKey, Restored, Role, User};
 use crate::state::State;
 use crate::store::tables::{AnyRecord, EventKind};
-use crate::templates::builtin;
-use crate::tokens;
 use crate::txn::Txn;
 use crate::users::{self, CreateUser};
+use crate::{reactions, tokens};
 
 pub(crate) mod browser_access;
 pub(crate) mod keys;
@@ -110,9 +109,7 @@ pub(crate) fn init(txn: &mut Txn<'_>, op: &InitCluster) -> Applied {
     if let Some(token) = &op.token {
         tokens::insert_for_admin(txn, &op.admin, token, "the first admin token");
     }
-    for template in builtin::templates(txn.now()) {
-        txn.put(EventKind::TemplateApplied, template);
-    }
+    reactions::cluster_created(txn);
     Ok(Outcome::Done)
 }
 

@@ -2,14 +2,15 @@
 //!
 //! Each agent has a queue; commands of one session run strictly one after another. Within a run, the state of a command
 //! only moves forward: pending, sent, acknowledged, ended (`delivery`). A new run starts after a retryable failure, or
-//! when an operator retries the command (`requests`). `sessions::commands` applies the outcome to the session.
+//! when an operator retries the command (`requests`). `reactions` applies the outcome to its session.
 
 use std::sync::Arc;
 
 use regent_types::{AgentId, CommandId, Revision, SessionName, StartId};
 
 use crate::limits::{MAX_COMMANDS, MAX_COMMANDS_EACH, cut};
-use crate::record::{Action, Command, CommandState, Deadline, Payload, Session, Timestamp};
+use crate::reactions;
+use crate::record::{Action, Command, CommandState, Deadline, Payload, Timestamp};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
@@ -44,22 +45,6 @@ impl NewCommand {
             payload: Payload::None,
             expires_at: None,
         }
-    }
-
-    /// Returns a command for the current start of a session.
-    pub(crate) fn for_session(id: CommandId, agent: AgentId, session: &Session, action: Action) -> Self {
-        Self {
-            start: session.start(),
-            generation: session.generation,
-            ..Self::new(id, agent, Some(session.name.clone()), action)
-        }
-    }
-
-    /// Returns the stop of all starts of a session until now. After a restore, the agent may have one that the log does not know.
-    pub(crate) fn stop(txn: &Txn<'_>, id: CommandId, agent: AgentId, session: &Session) -> Self {
-        let mut stop = Self::for_session(id, agent, session, Action::StopSession);
-        stop.start.revision = txn.revision();
-        stop
     }
 
     pub(crate) fn with(self, payload: Payload) -> Self {
@@ -118,7 +103,7 @@ fn command_to_evict(state: &State, session: Option<&SessionName>) -> Option<Comm
 /// Deletes an ended command of an unknown session. An agent can report any number of sessions that do not exist, and
 /// each of them is answered with a stop command.
 pub(crate) fn delete_if_stray(txn: &mut Txn<'_>, command: &Command) {
-    let is_stray = |name: &SessionName| txn.state().session(name).is_none();
+    let is_stray = |name: &SessionName| !reactions::has_session(txn.state(), name);
     if command.state.is_final() && command.session.as_ref().is_some_and(is_stray) {
         txn.remove::<Command>(EventKind::CommandDeleted, &command.id, "");
     }
@@ -160,15 +145,6 @@ pub(crate) fn was_sent(command: &Command) -> bool {
 pub(crate) fn derived_id(txn: &mut Txn<'_>) -> CommandId {
     let (revision, n) = txn.next_seq();
     CommandId::new(format!("auto-{revision}-{n}")).expect("digits and dashes make a command id")
-}
-
-/// Returns the session's open command with this action.
-pub(crate) fn open_command(state: &State, session: &Session, action: &Action) -> Option<Arc<Command>> {
-    state
-        .session_commands(session)
-        .filter(|command| command.action == *action && !command.state.is_final())
-        .last()
-        .cloned()
 }
 
 fn next_run(command: &Command, not_before: Deadline) -> Command {

@@ -387,6 +387,44 @@ pub(crate) fn remove(txn: &mut Txn<'_>, home: Home) -> Arc<Home> {
     home
 }
 
+/// Rejects the deletion of an agent that has persistent, used or unknown homes on its own disk.
+pub(crate) fn require_no_homes(state: &State, id: &AgentId) -> Result<(), Rejection> {
+    let local_homes = || state.homes_of_agent(id).filter(|home| home.storage.is_none());
+    let kept = local_homes()
+        .filter(|home| home.state == HomeState::Persistent || state.session_in(home).is_some())
+        .count();
+    if kept > 0 {
+        return Err(Rejection::WrongState(format!(
+            "agent {id} has {kept} persistent homes or homes of sleeping sessions; see `regent home list --agent {id}`. \
+             A drain, or `regent agent lost`, moves those that are saved: try again once they have moved. Delete those that \
+             stay, or leave them behind with `regent agent delete {id} --force`"
+        )));
+    }
+
+    let set_aside = state
+        .saved_homes_on(id)
+        .find(|home| home.saves.is_set_aside_on(id));
+    if let Some(home) = set_aside {
+        return Err(Rejection::WrongState(format!(
+            "agent {id} keeps the former folder of home {} (id {}) of {}, because no save has some of its files. Make those \
+             readable or delete them, or leave them behind with `regent agent delete {id} --force`: {}",
+            home.record.name, home.record.id, home.record.user, home.saves.jobs.errors[id]
+        )));
+    }
+
+    let unknown = local_homes()
+        .filter(|home| home.state == HomeState::Unknown)
+        .count();
+    if unknown > 0 {
+        return Err(Rejection::WrongState(format!(
+            "agent {id} has {unknown} unknown homes, which may have no other copy. An admin sees them in \
+             `regent home list --agent {id}`, and can assign or delete them. \
+             `regent agent delete {id} --force` leaves them behind"
+        )));
+    }
+    Ok(())
+}
+
 /// Returns the agents that can reach the files of a home: first its own agent, then all agents with its shared storage.
 fn agents_with_access<'a>(state: &'a State, home: &Home) -> Vec<&'a Arc<Agent>> {
     let own = home.files.agent().and_then(|id| state.agent(id));

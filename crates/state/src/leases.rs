@@ -13,15 +13,14 @@ use regent_faults::Fault;
 use regent_types::lease::{MAX_TTL_MS, MIN_TTL_DEV_MS};
 use regent_types::{AgentId, Epoch, FencingToken, LeaseName, Principal, ReplicaName, Revision};
 
-use crate::agents;
 use crate::limits::{MAX_LEASES, MAX_LEASES_EACH};
 use crate::meta::Leadership;
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::record::{Agent, Lease, RenewedBy, WaiterLocation};
-use crate::sessions::hosts;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
+use crate::{agents, reactions};
 
 pub(crate) mod prefixes;
 pub(crate) mod queue;
@@ -143,7 +142,7 @@ pub(crate) fn release(txn: &mut Txn<'_>, name: &LeaseName, token: FencingToken) 
 pub(crate) fn revoke(txn: &mut Txn<'_>, name: &LeaseName, reason: &str) -> Applied {
     let lease = find_as_operator(txn, name)?;
     if let Some(agent) = name.host() {
-        hosts::revoke_lease(txn, &agent, &format!("lease {name} was revoked by an operator"));
+        reactions::host_lease_revoked(txn, &agent, &format!("lease {name} was revoked by an operator"));
         return Ok(Arc::new(lease.revoked()).into());
     }
     Ok(stop_renewals(txn, lease, reason).into())
@@ -228,7 +227,7 @@ pub(crate) fn expire(
         ended += 1;
         expired_hosts.extend(name.host().map(|agent| (agent, !lease.is_revoked())));
     }
-    agents::host_leases_expired(txn, &expired_hosts);
+    reactions::host_leases_expired(txn, &expired_hosts);
     Ok(Outcome::Count(ended))
 }
 

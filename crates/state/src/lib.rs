@@ -44,6 +44,7 @@ pub mod outcome;
 pub mod policy;
 mod providers;
 mod prune;
+mod reactions;
 mod restore;
 mod secrets;
 mod sessions;

@@ -8,6 +8,7 @@
 //! Invariant: a transitional session either has the open command that it waits for, or waits for capacity, its files or a backoff.
 
 pub(crate) mod access;
+pub(crate) mod actions;
 mod admission;
 pub(crate) mod commands;
 pub(crate) mod create;
@@ -23,6 +24,7 @@ pub(crate) mod options;
 pub(crate) mod origins;
 pub(crate) mod overdue;
 pub(crate) mod placement;
+mod queue;
 mod quota;
 pub(crate) mod record;
 pub(crate) mod reported;

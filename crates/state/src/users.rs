@@ -9,13 +9,11 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{MAX_LIVE_EACH, MAX_USERS};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::{self, Permission};
-use crate::providers::names::is_generated;
-use crate::record::{ProviderAccount, Quota, Role, SecretOwner, Subject, Usage, User};
-use crate::sessions::requests::{Ending, stop_live};
+use crate::record::{ProviderAccount, Quota, Role, Subject, Usage, User};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
-use crate::{commands, leases, secrets, sessions, tokens};
+use crate::{leases, reactions, tokens};
 
 mod audience;
 pub(crate) mod quota_change;
@@ -59,6 +57,12 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateUser) -> Applied {
     Ok(txn.put(EventKind::UserCreated, user).into())
 }
 
+/// Returns true for the shape of the names that a first sign-in generates.
+pub(crate) fn is_generated(name: &UserName) -> bool {
+    let suffix = name.as_str().rsplit_once("--").unwrap_or_default().1;
+    suffix.len() == 8 && suffix.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 /// Deletes a user with its leases and tokens, and ends its sessions. Its homes are kept for a while.
 pub(crate) fn delete(txn: &mut Txn<'_>, name: &UserName) -> Applied {
     txn.authorize(Permission::DeleteUser)?;
@@ -71,18 +75,9 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &UserName) -> Applied {
     }
     require_other_admin(txn.state(), &user)?;
     let why = "its user was deleted";
-    let live = txn
-        .state()
-        .sessions_of_user(name)
-        .filter(|session| !session.state.is_ending());
-    for session in live.cloned().collect::<Vec<_>>() {
-        let command = commands::derived_id(txn);
-        stop_live(txn, &session, &command, Ending::Keep, why);
-    }
+    reactions::user_leaving(txn, &user, why);
     audience::bind(txn, &user);
-    sessions::homes::orphan(txn, &user);
-    sessions::origins::release_all(txn, user.id);
-    secrets::delete_all(txn, &SecretOwner::User(user.id, name.clone()), why);
+    reactions::user_deleted(txn, &user, why);
     leases::remove_owner(txn, &Principal::User(name.clone()), why);
     tokens::revoke_all(txn, &Subject::User(name.clone()), |_| true);
     tokens::revoke_join_tokens_of(txn, name);

@@ -19,8 +19,8 @@ use crate::limits::{
 };
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
+use crate::reactions;
 use crate::record::{Action, Command, CommandState, Connection, Timestamp};
-use crate::sessions::{commands as effects, hosts};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
@@ -114,7 +114,7 @@ pub(crate) fn sent(txn: &mut Txn<'_>, id: &CommandId, run: u32, epoch: Epoch, at
         ..(*command).clone()
     };
     let command = txn.put(EventKind::CommandStatus, next);
-    effects::sent(txn, &command, ack_ms.saturating_add(command.action.timeout_ms()));
+    reactions::command_sent(txn, &command, ack_ms.saturating_add(command.action.timeout_ms()));
     Ok(command.into())
 }
 
@@ -172,14 +172,7 @@ pub(crate) fn completed(
         ..(*command).clone()
     };
     let command = txn.put(EventKind::CommandStatus, next);
-    effects::completed(
-        txn,
-        &command,
-        url,
-        metadata,
-        details.waits_for.as_deref(),
-        details.home_bytes,
-    );
+    reactions::command_completed(txn, &command, url, metadata, details);
     delete_if_stray(txn, &command);
     Ok(command.into())
 }
@@ -198,20 +191,11 @@ pub(crate) fn failed(
     if is_duplicate_start(txn.state(), &command, error) {
         return completed(txn, report, "{}", None, None, &OutcomeDetails::default());
     }
-    if let Some(session) = hosts::blocked_by_machine(txn.state(), &command) {
-        let command = finish(txn, &command, failure(txn, error));
-        hosts::leave_unhealthy(txn, &session, &command.agent);
-        return Ok(command.into());
-    }
-    if details.is_home_missing
-        && let Some(session) = hosts::may_replace_home(txn.state(), &command)
-    {
-        let command = finish(txn, &command, failure(txn, error));
-        hosts::replace_home(txn, &session, &command.agent);
+    if let Some(command) = reactions::start_failed_here(txn, &command, error, details) {
         return Ok(command.into());
     }
     let may_wait = matches!(command.action, Action::StartSession | Action::WakeSession);
-    if details.is_waiting && may_wait && effects::is_wanted(txn.state(), &command) {
+    if details.is_waiting && may_wait && reactions::is_wanted(txn.state(), &command) {
         return Ok(continue_waiting(txn, &command, error).into());
     }
     Ok(fail(txn, &command, error, retryable).into())
@@ -222,7 +206,7 @@ pub(crate) fn failed(
 fn continue_waiting(txn: &mut Txn<'_>, command: &Command, condition: &str) -> Arc<Command> {
     let not_before = txn.now().after(WAIT_INTERVAL_MS);
     let command = txn.put(EventKind::CommandStatus, next_run(command, not_before));
-    effects::waiting(txn, &command, condition, not_before);
+    reactions::command_waits(txn, &command, condition, not_before);
     command
 }
 
@@ -321,7 +305,7 @@ fn resend_later(txn: &mut Txn<'_>, command: &Command) -> Arc<Command> {
         ..command.clone()
     };
     let command = txn.put(EventKind::CommandStatus, next);
-    effects::resending(txn, &command, not_before);
+    reactions::command_unanswered(txn, &command, not_before);
     command
 }
 
@@ -332,11 +316,11 @@ fn fail(txn: &mut Txn<'_>, command: &Command, error: &str, retryable: bool) -> A
     let wait = match command.action {
         // A stop is always retried, because nothing else would remove the session from the agent. As long as the
         // session waits for it, there is no limit: the session still uses resources and quota.
-        Action::StopSession | Action::RemoveHome => (n < MAX_STOP_RUNS
-            || effects::waiting_session(txn.state(), command).is_some())
-        .then(|| stop_backoff(n)),
+        Action::StopSession | Action::RemoveHome => {
+            (n < MAX_STOP_RUNS || reactions::is_awaited(txn.state(), command)).then(|| stop_backoff(n))
+        }
         Action::StartSession | Action::HibernateSession | Action::WakeSession | Action::Custom(_) => {
-            (retryable && n <= MAX_AUTOMATIC_RUNS && effects::is_wanted(txn.state(), command))
+            (retryable && n <= MAX_AUTOMATIC_RUNS && reactions::is_wanted(txn.state(), command))
                 .then(|| backoff(n))
         }
     };
@@ -346,7 +330,7 @@ fn fail(txn: &mut Txn<'_>, command: &Command, error: &str, retryable: bool) -> A
             ..command.clone()
         };
         let command = finish(txn, &ended, failure(txn, error));
-        effects::failed(txn, &command, error);
+        reactions::command_failed(txn, &command, error);
         delete_if_stray(txn, &command);
         return command;
     };
@@ -357,7 +341,7 @@ fn fail(txn: &mut Txn<'_>, command: &Command, error: &str, retryable: bool) -> A
         ..next_run(command, not_before)
     };
     let command = txn.put(EventKind::CommandStatus, next);
-    effects::retrying(txn, &command, error, not_before);
+    reactions::command_retried(txn, &command, error, not_before);
     command
 }
 

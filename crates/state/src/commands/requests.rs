@@ -1,6 +1,4 @@
 //! Requests of operators and senders about commands: create, cancel and retry.
-//!
-//! Invariant: a command that acts on a session follows the same rules as a request to that session.
 
 use std::sync::Arc;
 
@@ -12,15 +10,10 @@ use crate::limits::{
     MAX_ACTION, MAX_JSON, MAX_OPEN_COMMANDS_EACH, MAX_QUEUE, MAX_QUEUE_FOR_SENDERS, MAX_SENT_COMMANDS_EACH,
     MAX_SPAN_MS,
 };
-use crate::outcome::{Applied, Outcome, Rejection};
+use crate::outcome::{Applied, Rejection};
 use crate::policy::Permission;
-use crate::record::{
-    Action, Agent, Command, CommandState, CustomPayload, Payload, Session, SessionState, User,
-};
-use crate::sessions::commands as effects;
-use crate::sessions::requests::{self, SessionOperation};
-use crate::sessions::sleep::requests as sleep;
-use crate::state::State;
+use crate::reactions;
+use crate::record::{Action, Agent, Command, CommandState, CustomPayload, Payload, User};
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
 
@@ -69,59 +62,10 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateCommand) -> Applied {
             "action",
             "cannot be remove_home; delete the home instead",
         )),
-        Action::StopSession => session_action(txn, op, requests::end),
-        Action::HibernateSession => session_action(txn, op, sleep::hibernate),
-        Action::WakeSession => session_action(txn, op, sleep::wake),
-        Action::Custom(name) => custom(txn, op, name),
-    }
-}
-
-fn session_action(
-    txn: &mut Txn<'_>,
-    op: &CreateCommand,
-    act: fn(&mut Txn<'_>, &SessionOperation) -> Applied,
-) -> Applied {
-    if op.expires_ms.is_some() {
-        return Err(Rejection::invalid(
-            "expiresMs",
-            format!("{} cannot expire; remove the field", op.action),
-        ));
-    }
-    let Some(name) = &op.session else {
-        return Err(Rejection::invalid(
-            "sessionId",
-            format!("is required for {}", op.action),
-        ));
-    };
-    let session = require_session_on(txn.state(), name, &op.agent)?;
-    // This comes before any change, because the answer must be a command of this agent.
-    if op.action != Action::StopSession && sleep::needs_placement(txn.state(), &session) {
-        return Err(Rejection::WrongState(format!(
-            "session {name} cannot continue on its agent now; wake the session instead"
-        )));
-    }
-    let operation = SessionOperation {
-        name: name.clone(),
-        command: op.id.clone(),
-        reason: String::new(),
-        if_match: None,
-        empty_home: false,
-        id: None,
-        from_save: false,
-    };
-    match act(txn, &operation)? {
-        Outcome::SessionAction { session, command } => {
-            match command.and_then(|id| txn.state().command(&id).cloned()) {
-                Some(command) => Ok(command.into()),
-                // The session exited without a stop command, or that was pruned.
-                None => Err(Rejection::WrongState(format!(
-                    "session {} is {}: no command is needed",
-                    session.name,
-                    session.state.as_str()
-                ))),
-            }
+        Action::StopSession | Action::HibernateSession | Action::WakeSession => {
+            reactions::action_requested(txn, op)
         }
-        other => Ok(other),
+        Action::Custom(name) => custom(txn, op, name),
     }
 }
 
@@ -139,16 +83,7 @@ fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
         op.action.clone(),
     );
     if let Some(name) = &op.session {
-        txn.authorize(Permission::UseSession(txn.state().require::<Session>(name)?))?;
-        let session = require_session_on(txn.state(), name, &op.agent)?;
-        if session.state.is_final() {
-            return Err(Rejection::WrongState(format!(
-                "session {name} is {}",
-                session.state.as_str()
-            )));
-        }
-        new.start = session.start();
-        new.generation = session.generation;
+        reactions::address_session(txn, name, &mut new)?;
     }
 
     let limit = if txn.has_limits() {
@@ -222,7 +157,7 @@ pub(crate) fn cancel(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
             command.state.as_str()
         )));
     }
-    effects::may_cancel(txn.state(), &command)?;
+    reactions::check_cancel(txn.state(), &command)?;
     let reason = if txn.has_limits() {
         "cancelled by its sender"
     } else {
@@ -230,7 +165,7 @@ pub(crate) fn cancel(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
     };
     let state = cancelled(txn, reason);
     let command = finish(txn, &command, state);
-    effects::cancelled(txn, &command);
+    reactions::command_cancelled(txn, &command);
     Ok(command.into())
 }
 
@@ -256,7 +191,7 @@ pub(crate) fn retry(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
             command.agent
         )));
     }
-    effects::may_retry(txn.state(), &command)?;
+    reactions::check_retry(txn.state(), &command)?;
     let now = txn.now();
     let next = Command {
         automatic_runs: 0,
@@ -268,20 +203,6 @@ pub(crate) fn retry(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
         ..next_run(&command, now.after(0))
     };
     let command = txn.put(EventKind::CommandStatus, next);
-    effects::rerun(txn, &command);
+    reactions::command_rerun(txn, &command);
     Ok(command.into())
-}
-
-fn require_session_on(state: &State, name: &SessionName, agent: &AgentId) -> Result<Arc<Session>, Rejection> {
-    let session = state.require::<Session>(name)?;
-    match &session.agent {
-        Some(current) if current == agent => Ok(session.clone()),
-        Some(current) => Err(Rejection::WrongState(format!(
-            "session {name} is on agent {current}, not on {agent}"
-        ))),
-        None => {
-            debug_assert!(matches!(session.state, SessionState::Pending { .. }) || session.state.is_final());
-            Err(Rejection::WrongState(format!("session {name} has no agent yet")))
-        }
-    }
 }

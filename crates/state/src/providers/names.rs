@@ -7,8 +7,10 @@ use regent_types::UserName;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::reactions;
 use crate::record::ProviderAccount;
 use crate::state::State;
+use crate::users::is_generated;
 
 /// Characters of a generated name before its suffix.
 const MAX_STEM_CHARS: usize = 48;
@@ -43,12 +45,6 @@ pub(super) fn choose(state: &State, account: &ProviderAccount, claim: &NameClaim
     }
 }
 
-/// Returns true for the shape of generated names.
-pub(crate) fn is_generated(name: &UserName) -> bool {
-    let suffix = name.as_str().rsplit_once("--").unwrap_or_default().1;
-    suffix.len() == 8 && suffix.bytes().all(|byte| byte.is_ascii_hexdigit())
-}
-
 fn generate(state: &State, account: &ProviderAccount, hint: &str) -> UserName {
     // Without the domain, so that it does not look like the address of another person.
     let local = hint
@@ -79,16 +75,8 @@ fn is_listed(state: &State, name: &UserName) -> bool {
 }
 
 fn listed(state: &State) -> impl Iterator<Item = &UserName> {
-    let of_templates = state
-        .templates()
-        .values()
-        .filter_map(|template| template.settings.allowed.as_ref());
-    let lists = of_templates.chain(
-        state
-            .agents()
-            .values()
-            .flat_map(|agent| [agent.allowed.as_deref(), agent.senders.as_deref()])
-            .flatten(),
-    );
+    let agents = state.agents().values();
+    let of_agents = agents.flat_map(|agent| [agent.allowed.as_deref(), agent.senders.as_deref()]);
+    let lists = reactions::audiences(state).chain(of_agents.flatten());
     lists.flat_map(|list| list.users.keys())
 }

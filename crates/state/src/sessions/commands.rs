@@ -12,7 +12,7 @@ use regent_types::session::SessionState as StateKind;
 
 use super::lifecycle::{self, EndCause, update};
 use super::requests::wrong_state;
-use super::{exclusive, sleep};
+use super::{exclusive, queue, sleep};
 use crate::commands::{self, NewCommand, derived_id, was_sent};
 use crate::homes::{self, claim};
 use crate::limits::{SEND_TIMEOUT_MS, SESSION_MARGIN_MS, cut};
@@ -134,7 +134,7 @@ fn confirm_stop(txn: &mut Txn<'_>, command: &Command) -> bool {
         return false;
     }
     // The stop of a stray copy does not end a start that is queued behind it.
-    let open_start = commands::open_command(txn.state(), session, &Action::StartSession);
+    let open_start = queue::open_command(txn.state(), session, &Action::StartSession);
     if open_start.is_some_and(|start| start.agent == command.agent) {
         return false;
     }

@@ -34,6 +34,7 @@ use super::loss_policy::{
     restorable_home,
 };
 use super::placement::{self, Demand};
+use super::queue;
 use super::requests::{self, SessionOperation, wrong_state};
 use crate::commands::{self, NewCommand};
 use crate::homes::claim::{self, Claim};
@@ -514,7 +515,7 @@ pub(super) fn sessions_in(
 
 /// Returns true if the agent has not acknowledged the first start of the session on it.
 fn never_started(state: &State, session: &Session) -> bool {
-    let start = commands::open_command(state, session, &Action::StartSession);
+    let start = queue::open_command(state, session, &Action::StartSession);
     let is_unanswered = |start: Arc<Command>| {
         start.run == 1
             && start.acknowledged_at.is_none()

@@ -6,9 +6,9 @@ use regent_types::{AgentId, CommandId, Revision, SessionId, SessionName};
 use serde::{Deserialize, Serialize};
 
 use super::lifecycle::{self, EndCause, StartCause};
-use super::placement::Demand;
+use super::placement::{self, Demand};
 use super::validate::{check_span, check_tags};
-use super::{admission, eviction, exclusive, placement, quota, resolve};
+use super::{admission, eviction, exclusive, queue, quota, resolve};
 use crate::commands::{self, NewCommand};
 use crate::homes::claim::{self, Claim};
 use crate::limits::MAX_GROUP_NAME;
@@ -240,7 +240,7 @@ pub(super) fn count_manual_restart(session: &mut Session) {
 /// Cancels the start or wake that a session waits for, so that its next start is not queued behind it.
 fn cancel_wait(txn: &mut Txn<'_>, session: &Session) {
     for action in [Action::StartSession, Action::WakeSession] {
-        if let Some(command) = commands::open_command(txn.state(), session, &action) {
+        if let Some(command) = queue::open_command(txn.state(), session, &action) {
             let cancelled = commands::cancelled(txn, "the session was restarted");
             commands::finish(txn, &command, cancelled);
         }
@@ -433,7 +433,7 @@ pub(crate) fn stop_live(
         return lifecycle::end(txn, session.clone(), EndCause::Stopped(None), reason);
     };
 
-    if let Some(start) = commands::open_command(txn.state(), session, &Action::StartSession)
+    if let Some(start) = queue::open_command(txn.state(), session, &Action::StartSession)
         && start.start == session.start()
         && !matches!(start.state, CommandState::Acknowledged { .. })
     {

@@ -15,8 +15,8 @@ use super::hosts::{self, sessions_in};
 use super::lifecycle::{self, StartCause, update};
 use super::reported::{ReportedSession, ReportedStart};
 use super::reports::apply_report;
-use super::sleep;
 use super::strays::{Ids, is_foreign, stop_stray};
+use super::{queue, sleep};
 use crate::commands;
 use crate::limits::{
     HIBERNATE_TIMEOUT_MS, SEND_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS,
@@ -255,7 +255,7 @@ fn recover(txn: &mut Txn<'_>, session: &Session, agent: &AgentId, ids: &mut Ids)
 /// Fails the open command with this action, because the agent no longer has the session. Returns false if there is
 /// none.
 fn fail_command(txn: &mut Txn<'_>, session: &Session, action: &Action) -> bool {
-    let Some(command) = commands::open_command(txn.state(), session, action) else {
+    let Some(command) = queue::open_command(txn.state(), session, action) else {
         return false;
     };
     let failure = commands::failure(txn, "the agent no longer has the session");

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use crate::limits::{MAX_AUDIENCE, MAX_GROUP_NAME};
 use crate::outcome::Rejection;
+use crate::reactions;
 use crate::record::{Audience, User};
 use crate::state::State;
 use crate::txn::Txn;
@@ -43,12 +44,7 @@ pub(super) fn bind(txn: &mut Txn<'_>, user: &User) {
         list.users.insert(user.name.clone(), Some(user.id));
         Some(list)
     };
-    for (_, mut template) in txn.state().templates().clone() {
-        if let Some(list) = bound(template.settings.allowed.as_ref()) {
-            Arc::make_mut(&mut template).settings.allowed = Some(list);
-            txn.put_without_event(Arc::unwrap_or_clone(template));
-        }
-    }
+    reactions::change_audiences(txn, bound);
     for (_, mut agent) in txn.state().agents().clone() {
         let allowed = bound(agent.allowed.as_deref());
         let senders = bound(agent.senders.as_deref());
