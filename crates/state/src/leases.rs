@@ -13,14 +13,15 @@ use regent_faults::Fault;
 use regent_types::lease::{MAX_TTL_MS, MIN_TTL_DEV_MS};
 use regent_types::{AgentId, Epoch, FencingToken, LeaseName, Principal, ReplicaName, Revision};
 
+use crate::agents::connections;
 use crate::limits::{MAX_LEASES, MAX_LEASES_EACH};
 use crate::meta::Leadership;
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
+use crate::reactions;
 use crate::record::{Agent, Lease, RenewedBy, WaiterLocation};
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
-use crate::{agents, reactions};
 
 pub(crate) mod prefixes;
 pub(crate) mod queue;
@@ -280,7 +281,7 @@ pub(crate) fn grant_to_connection(
 /// connection is closed as well.
 fn end(txn: &mut Txn<'_>, lease: &Lease, kind: EventKind, why: &str) {
     if let (RenewedBy::Gateway(replica, epoch), Some(agent)) = (&lease.renewed_by, lease.name.agent()) {
-        agents::drop_connection(txn, &agent, replica, *epoch, kind, &disconnect_reason(kind, why));
+        connections::drop_connection(txn, &agent, replica, *epoch, kind, &disconnect_reason(kind, why));
         return;
     }
     txn.remove::<Lease>(kind, &lease.name, why);
@@ -297,9 +298,9 @@ fn depose_replica(txn: &mut Txn<'_>, lease: &Lease, kind: EventKind, why: &str) 
         // The replica did not respond or was evicted. Its connection is closed, too, so that a stalled process notices it
         // when it continues.
         Some(epoch) if kind != EventKind::LeaseReleased => {
-            agents::drop_connection(txn, &agent, replica, epoch, kind, &disconnect_reason(kind, why));
+            connections::drop_connection(txn, &agent, replica, epoch, kind, &disconnect_reason(kind, why));
         }
-        Some(_) | None => agents::leader_released(txn, &agent),
+        Some(_) | None => connections::leader_released(txn, &agent),
     }
 }
 

@@ -6,49 +6,43 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
-
 use regent_types::keys::Keyring;
 use regent_types::level::Since;
 use regent_types::{
     AgentId, CandidateId, CommandId, Epoch, FencingToken, HomeId, HomeName, LeaseName, NodeId, Principal,
     ProviderName, ReplicaName, RepositoryId, Revision, SessionName, StoreId, TemplateName, TokenId, UserName,
 };
+use serde::{Deserialize, Serialize};
 
-use crate::disk::Disk;
-use crate::homes::saves::manifests::Manifest;
-use crate::level::LATEST_LEVEL;
-use crate::meta::{Caller, Idempotency, Leadership};
-use crate::outcome::Applied;
-use crate::record::{
-    Audience, BrowserSettings, Capacity, IdentityProvider, KeyPart, Quota, RecoveryKey, Role, Scheduling,
-    SecretKey, Store, WaiterLocation,
-};
-use crate::store::codec::{self, CodecError};
-use crate::txn::Txn;
-use crate::{
-    agents, cluster, commands, faults, homes, leases, logins, machines, members, providers, prune, secrets,
-    sessions, templates, tokens, users,
-};
-
+pub use crate::agents::RegisterAgent;
+pub use crate::agents::connections::AgentConnected;
 pub use crate::agents::copies::RefuseCopy;
-pub use crate::agents::{AgentConnected, AgentFolders, RegisterAgent};
+pub use crate::agents::reports::AgentFolders;
 pub use crate::cluster::browser_access::FinishOrder;
 pub use crate::cluster::{AuditedRequest, InitCluster};
 pub use crate::commands::delivery::{CommandReport, OutcomeDetails};
 pub use crate::commands::requests::CreateCommand;
+use crate::disk::Disk;
 pub use crate::homes::discarded::FreeDisk;
+use crate::homes::saves::manifests::Manifest;
 pub use crate::homes::saves::reports::{JobResult, ReportJob};
 pub use crate::homes::saves::requests::SaveRequest;
 pub use crate::homes::saves::stores::mirrors::{MirrorResult, ReportMirror, Upload};
 pub use crate::homes::{HomePath, ReportedHome};
 pub use crate::leases::queue::Campaign;
+use crate::level::LATEST_LEVEL;
 pub use crate::logins::RenewLogin;
 pub use crate::machines::{JoinMachine, JoinedMachine, NewNode};
 pub use crate::members::AdmitMember;
+use crate::meta::{Caller, Idempotency, Leadership};
+use crate::outcome::Applied;
 pub use crate::providers::link::{LinkAccounts, LinkedUsers};
 pub use crate::providers::names::NameClaim;
 pub use crate::providers::{SignIn, SignOut, VerifiedAccount};
+use crate::record::{
+    Audience, BrowserSettings, Capacity, IdentityProvider, KeyPart, Quota, RecoveryKey, Role, Scheduling,
+    SecretKey, Store, WaiterLocation,
+};
 pub use crate::secrets::SetSecret;
 pub use crate::sessions::access::SessionAccess;
 pub use crate::sessions::create::CreateSession;
@@ -56,10 +50,16 @@ pub use crate::sessions::reported::{ReportedSession, ReportedStart, ReportedStat
 pub use crate::sessions::reports::ReportSession;
 pub use crate::sessions::requests::{PatchSession, SessionOperation};
 pub use crate::sessions::update::UpdateSession;
+use crate::store::codec::{self, CodecError};
 pub use crate::templates::PutTemplate;
 pub use crate::tokens::CreateToken;
+use crate::txn::Txn;
 pub use crate::users::CreateUser;
 pub use crate::users::quota_change::ChangeQuota;
+use crate::{
+    agents, cluster, commands, faults, homes, leases, logins, machines, members, providers, prune, secrets,
+    sessions, templates, tokens, users,
+};
 
 /// An operation and its caller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -592,30 +592,30 @@ impl Operation {
                 deadline_ms,
             } => agents::set_scheduling(txn, id, *scheduling, *deadline_ms),
             Self::RefuseCopy(op) => agents::copies::refuse(txn, op),
-            Self::AgentConnected(op) => agents::connected(txn, op),
+            Self::AgentConnected(op) => agents::connections::connected(txn, op),
             Self::AgentDisconnected {
                 agent,
                 replica,
                 epoch,
                 reason,
-            } => agents::disconnected(txn, agent, replica, *epoch, reason),
+            } => agents::connections::disconnected(txn, agent, replica, *epoch, reason),
             Self::AgentSilent {
                 agent,
                 epoch,
                 is_silent,
-            } => agents::silent(txn, agent, *epoch, *is_silent),
+            } => agents::reports::silent(txn, agent, *epoch, *is_silent),
             Self::AgentCapacity {
                 agent,
                 epoch,
                 capacity,
-            } => agents::capacity(txn, agent, *epoch, *capacity),
+            } => agents::reports::capacity(txn, agent, *epoch, *capacity),
             Self::AgentHealth {
                 agent,
                 epoch,
                 problem,
                 is_low_on_disk,
                 missing,
-            } => agents::health(
+            } => agents::reports::health(
                 txn,
                 agent,
                 *epoch,
@@ -623,7 +623,7 @@ impl Operation {
                 *is_low_on_disk,
                 missing.as_ref(),
             ),
-            Self::AgentDisk { agent, epoch, disk } => agents::disk(txn, agent, *epoch, *disk),
+            Self::AgentDisk { agent, epoch, disk } => agents::reports::disk(txn, agent, *epoch, *disk),
             Self::HomeMeasured {
                 agent,
                 epoch,
@@ -638,7 +638,7 @@ impl Operation {
             Self::AdoptManifest(manifest) => sessions::homes::adopt_manifest(txn, manifest),
             Self::StoreRead(store) => homes::saves::stores::awaited::read(txn, store),
             Self::GiveUpStore(store) => homes::saves::stores::awaited::give_up(txn, store),
-            Self::AgentShuttingDown(agent, epoch) => agents::shutting_down(txn, agent, *epoch),
+            Self::AgentShuttingDown(agent, epoch) => agents::reports::shutting_down(txn, agent, *epoch),
             Self::RecoverAdmin(id, hash) => tokens::recover_admin(txn, id, *hash),
             Self::JoinMachine(op) => machines::join(txn, op),
             Self::NameFirstMachine {
@@ -707,7 +707,7 @@ impl Operation {
             Self::ForceReleaseLease { name, reason } => leases::force_release(txn, name, reason),
             Self::Unfreeze => cluster::unfreeze(txn),
             Self::ConfirmAccounts => cluster::confirm_accounts(txn),
-            Self::AgentFolders(op) => agents::folders(txn, op),
+            Self::AgentFolders(op) => agents::reports::folders(txn, op),
             Self::ChangeQuota(op) => users::quota_change::apply(txn, op),
             Self::FreeDisk(op) => homes::discarded::free_disk(txn, op),
             Self::Prune => prune::prune(txn),

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use regent_types::{AgentId, CommandId, SessionName};
 
+use crate::agents::connections;
 use crate::commands::delivery::OutcomeDetails;
 use crate::limits::cut;
 use crate::outcome::Rejection;
@@ -19,7 +20,7 @@ use crate::sessions::{self, hosts, sync};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
-use crate::{agents, commands, homes, secrets, templates};
+use crate::{commands, homes, secrets, templates};
 
 // Commands.
 
@@ -161,7 +162,14 @@ pub(crate) fn host_leases_expired(txn: &mut Txn<'_>, expired: &[(AgentId, bool)]
             let connections = txn.state().agent(id).map(|agent| agent.connections.clone());
             for (replica, connection) in connections.unwrap_or_default() {
                 let why = "its host lease expired";
-                agents::drop_connection(txn, id, &replica, connection.epoch, EventKind::LeaseReleased, why);
+                connections::drop_connection(
+                    txn,
+                    id,
+                    &replica,
+                    connection.epoch,
+                    EventKind::LeaseReleased,
+                    why,
+                );
             }
         }
     }

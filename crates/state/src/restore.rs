@@ -26,17 +26,18 @@ use regent_types::lease::MAX_TTL_MS;
 use regent_types::{ClusterId, LeaseName, NodeId, Revision, TokenId, UserName};
 
 use crate::actor::Actor;
+use crate::agents::connections;
 use crate::leases::queue;
 use crate::level::supported_level;
 use crate::meta::Leadership;
 use crate::record::{Cluster, Lease, Member, RecoveryKey, Restored, Role, StateVersion, Subject, User};
 use crate::sessions::exclusive::{self, PreviousAgent};
-use crate::sessions::hosts;
+use crate::sessions::{self, hosts};
 use crate::state::State;
 use crate::store::codec;
 use crate::store::tables::EventKind;
 use crate::txn::{Journal, Txn};
-use crate::{agents, commands, sessions, tokens};
+use crate::{commands, tokens};
 
 /// Start of [`revision_at`]: 2025-01-01 in milliseconds since the Unix epoch.
 const REVISION_EPOCH_MS: u64 = 1_735_689_600_000;
@@ -347,7 +348,7 @@ fn end_connections(txn: &mut Txn<'_>) {
         })
         .collect();
     for (agent, replica, epoch) in connections {
-        agents::drop_connection(
+        connections::drop_connection(
             txn,
             &agent,
             &replica,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use regent_types::{AgentId, NodeId, Principal, TokenId, UserName};
 use serde::{Deserialize, Serialize};
 
-use crate::agents;
+use crate::agents::connections;
 use crate::limits::MAX_TOKENS;
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::Permission;
@@ -418,7 +418,7 @@ pub(crate) fn close_connections(txn: &mut Txn<'_>, tokens: &BTreeSet<TokenId>, r
         .map(|(agent, replica, connection)| (agent.id.clone(), replica.clone(), connection.epoch))
         .collect();
     for (agent, replica, epoch) in connections {
-        agents::drop_connection(txn, &agent, &replica, epoch, EventKind::LeaseReleased, reason);
+        connections::drop_connection(txn, &agent, &replica, epoch, EventKind::LeaseReleased, reason);
     }
 }
 

@@ -8,7 +8,8 @@
 use regent_types::{AgentId, TokenId};
 use serde::{Deserialize, Serialize};
 
-use super::{AgentConnected, find};
+use super::connections::AgentConnected;
+use super::find;
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::record::{Agent, Connection, RefusedCopy};

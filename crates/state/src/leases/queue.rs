@@ -13,7 +13,7 @@ use regent_types::{CandidateId, Epoch, FencingToken, LeaseName, Principal, Repli
 use serde::{Deserialize, Serialize};
 
 use super::{check, check_lease_limits, check_not_frozen, grant, owner};
-use crate::agents;
+use crate::agents::connections;
 use crate::limits::{MAX_CANDIDACIES, MAX_CANDIDACIES_EACH};
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::{Permission, owner_may};
@@ -202,7 +202,7 @@ pub(crate) fn remove_lapsed(
     let reason = format!("node {} stopped responding", candidate.at.node);
     remove(txn, &candidate, &reason);
     if let (Some((replica, epoch)), Some(agent)) = (&candidate.connection, name.agent()) {
-        agents::drop_connection(txn, &agent, replica, *epoch, EventKind::LeaseExpired, &reason);
+        connections::drop_connection(txn, &agent, replica, *epoch, EventKind::LeaseExpired, &reason);
     }
     true
 }
