@@ -11,18 +11,18 @@ use std::sync::Arc;
 use regent_types::{AgentId, NodeId, TokenId, UserName};
 use serde::{Deserialize, Serialize};
 
-use crate::agents;
-use crate::homes::saves::stores::removal;
+use crate::core::agents;
+use crate::core::members::{self, AdmitMember};
+use crate::core::tokens::{self, CreateToken};
 use crate::limits::MAX_TOKENS;
-use crate::members::{self, AdmitMember};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::Permission;
 use crate::record::{JoinScope, Member, Subject};
-use crate::sessions::hosts;
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::tokens::{self, CreateToken};
 use crate::txn::Txn;
+use crate::workloads::homes::saves::stores::removal;
+use crate::workloads::sessions::hosts;
 
 /// Time after its admission in which a node may repeat the request, in case the response was lost.
 const ADMIT_RETRY_TIMEOUT_MS: u64 = 600_000;

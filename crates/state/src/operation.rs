@@ -14,52 +14,51 @@ use regent_types::{
 };
 use serde::{Deserialize, Serialize};
 
-pub use crate::agents::RegisterAgent;
-pub use crate::agents::connections::AgentConnected;
-pub use crate::agents::copies::RefuseCopy;
-pub use crate::agents::reports::AgentFolders;
-pub use crate::cluster::browser_access::FinishOrder;
-pub use crate::cluster::{AuditedRequest, InitCluster};
-pub use crate::commands::delivery::{CommandReport, OutcomeDetails};
-pub use crate::commands::requests::CreateCommand;
+pub use crate::core::agents::RegisterAgent;
+pub use crate::core::agents::connections::AgentConnected;
+pub use crate::core::agents::copies::RefuseCopy;
+pub use crate::core::agents::reports::AgentFolders;
+pub use crate::core::cluster::browser_access::FinishOrder;
+pub use crate::core::cluster::{AuditedRequest, InitCluster};
+pub use crate::core::commands::delivery::{CommandReport, OutcomeDetails};
+pub use crate::core::commands::requests::CreateCommand;
+pub use crate::core::leases::queue::Campaign;
+pub use crate::core::logins::RenewLogin;
+pub use crate::core::members::AdmitMember;
+pub use crate::core::providers::link::{LinkAccounts, LinkedUsers};
+pub use crate::core::providers::names::NameClaim;
+pub use crate::core::providers::{SignIn, SignOut, VerifiedAccount};
+pub use crate::core::tokens::CreateToken;
+pub use crate::core::users::CreateUser;
+pub use crate::core::users::quota_change::ChangeQuota;
+use crate::core::{agents, cluster, commands, leases, logins, members, providers, tokens, users};
 use crate::disk::Disk;
-pub use crate::homes::discarded::FreeDisk;
-use crate::homes::saves::manifests::Manifest;
-pub use crate::homes::saves::reports::{JobResult, ReportJob};
-pub use crate::homes::saves::requests::SaveRequest;
-pub use crate::homes::saves::stores::mirrors::{MirrorResult, ReportMirror, Upload};
-pub use crate::homes::{HomePath, ReportedHome};
-pub use crate::leases::queue::Campaign;
 use crate::level::LATEST_LEVEL;
-pub use crate::logins::RenewLogin;
 pub use crate::machines::{JoinMachine, JoinedMachine, NewNode};
-pub use crate::members::AdmitMember;
 use crate::meta::{Caller, Idempotency, Leadership};
 use crate::outcome::Applied;
-pub use crate::providers::link::{LinkAccounts, LinkedUsers};
-pub use crate::providers::names::NameClaim;
-pub use crate::providers::{SignIn, SignOut, VerifiedAccount};
 use crate::record::{
     Audience, BrowserSettings, Capacity, IdentityProvider, KeyPart, Quota, RecoveryKey, Role, Scheduling,
     SecretKey, Store, WaiterLocation,
 };
-pub use crate::secrets::SetSecret;
-pub use crate::sessions::access::SessionAccess;
-pub use crate::sessions::create::CreateSession;
-pub use crate::sessions::reported::{ReportedSession, ReportedStart, ReportedState};
-pub use crate::sessions::reports::ReportSession;
-pub use crate::sessions::requests::{PatchSession, SessionOperation};
-pub use crate::sessions::update::UpdateSession;
 use crate::store::codec::{self, CodecError};
-pub use crate::templates::PutTemplate;
-pub use crate::tokens::CreateToken;
 use crate::txn::Txn;
-pub use crate::users::CreateUser;
-pub use crate::users::quota_change::ChangeQuota;
-use crate::{
-    agents, cluster, commands, faults, homes, leases, logins, machines, members, providers, prune, secrets,
-    sessions, templates, tokens, users,
-};
+pub use crate::workloads::homes::discarded::FreeDisk;
+use crate::workloads::homes::saves::manifests::Manifest;
+pub use crate::workloads::homes::saves::reports::{JobResult, ReportJob};
+pub use crate::workloads::homes::saves::requests::SaveRequest;
+pub use crate::workloads::homes::saves::stores::mirrors::{MirrorResult, ReportMirror, Upload};
+pub use crate::workloads::homes::{HomePath, ReportedHome};
+pub use crate::workloads::secrets::SetSecret;
+pub use crate::workloads::sessions::access::SessionAccess;
+pub use crate::workloads::sessions::create::CreateSession;
+pub use crate::workloads::sessions::reported::{ReportedSession, ReportedStart, ReportedState};
+pub use crate::workloads::sessions::reports::ReportSession;
+pub use crate::workloads::sessions::requests::{PatchSession, SessionOperation};
+pub use crate::workloads::sessions::update::UpdateSession;
+pub use crate::workloads::templates::PutTemplate;
+use crate::workloads::{homes, secrets, sessions, templates};
+use crate::{faults, machines, prune};
 
 /// An operation and its caller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,15 +5,16 @@
 
 use regent_types::{CommandId, HomeId, SessionName, TokenId};
 
+use crate::core::tokens;
 use crate::limits::ENDED_RETENTION_MS;
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::record::{Command, Home, Timestamp};
-use crate::sessions::requests::expire;
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
-use crate::{homes, tokens};
+use crate::workloads::homes;
+use crate::workloads::sessions::requests::expire;
 
 /// Retention of idempotency keys, in milliseconds.
 pub const IDEMPOTENCY_RETENTION_MS: u64 = 24 * 3_600_000;

@@ -7,25 +7,28 @@ use std::sync::Arc;
 
 use regent_types::{AgentId, CommandId, SessionName};
 
-use crate::agents::connections;
-use crate::commands::delivery::OutcomeDetails;
+use crate::core::agents::connections;
+use crate::core::commands;
+use crate::core::commands::delivery::OutcomeDetails;
 use crate::limits::cut;
 use crate::outcome::Rejection;
 use crate::record::{Agent, Audience, Command, Scheduling, SecretOwner, SessionState, User};
-use crate::sessions::exclusive::PreviousAgent;
-use crate::sessions::loss_policy::may_be_restored;
-use crate::sessions::reported::ReportedSession;
-use crate::sessions::requests::{Ending, stop_live};
-use crate::sessions::{self, hosts, sync};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
-use crate::{commands, homes, secrets, templates};
+use crate::workloads::sessions::exclusive::PreviousAgent;
+use crate::workloads::sessions::loss_policy::may_be_restored;
+use crate::workloads::sessions::reported::ReportedSession;
+use crate::workloads::sessions::requests::{Ending, stop_live};
+use crate::workloads::sessions::{self, hosts, sync};
+use crate::workloads::{homes, secrets, templates};
 
 // Commands.
 
-pub(crate) use crate::sessions::actions::{address as address_session, request as action_requested};
-pub(crate) use crate::sessions::commands::{
+pub(crate) use crate::workloads::sessions::actions::{
+    address as address_session, request as action_requested,
+};
+pub(crate) use crate::workloads::sessions::commands::{
     cancelled as command_cancelled, failed as command_failed, is_wanted, may_cancel as check_cancel,
     may_retry as check_retry, rerun as command_rerun, resending as command_unanswered,
     retrying as command_retried, sent as command_sent, waiting as command_waits,
@@ -80,12 +83,12 @@ pub(crate) fn start_failed_here(
 
 // Agents and their leases.
 
-pub(crate) use crate::homes::continue_deletions as agent_deleted;
-pub(crate) use crate::homes::saves::moves::agent_returned;
-pub(crate) use crate::sessions::hosts::{
+pub(crate) use crate::workloads::homes::continue_deletions as agent_deleted;
+pub(crate) use crate::workloads::homes::saves::moves::agent_returned;
+pub(crate) use crate::workloads::sessions::hosts::{
     announce_drain as agent_scheduling_changed, revoke_lease as host_lease_revoked,
 };
-pub(crate) use crate::sessions::sync::agent_offline as agent_has_no_leader;
+pub(crate) use crate::workloads::sessions::sync::agent_offline as agent_has_no_leader;
 
 /// All that an agent runs, as it reports that when it connects.
 pub(crate) type Inventory = Vec<ReportedSession>;

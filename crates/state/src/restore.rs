@@ -26,18 +26,18 @@ use regent_types::lease::MAX_TTL_MS;
 use regent_types::{ClusterId, LeaseName, NodeId, Revision, TokenId, UserName};
 
 use crate::actor::Actor;
-use crate::agents::connections;
-use crate::leases::queue;
+use crate::core::agents::connections;
+use crate::core::leases::queue;
+use crate::core::{commands, tokens};
 use crate::level::supported_level;
 use crate::meta::Leadership;
 use crate::record::{Cluster, Lease, Member, RecoveryKey, Restored, Role, StateVersion, Subject, User};
-use crate::sessions::exclusive::{self, PreviousAgent};
-use crate::sessions::{self, hosts};
 use crate::state::State;
 use crate::store::codec;
 use crate::store::tables::EventKind;
 use crate::txn::{Journal, Txn};
-use crate::{commands, tokens};
+use crate::workloads::sessions::exclusive::{self, PreviousAgent};
+use crate::workloads::sessions::{self, hosts};
 
 /// Start of [`revision_at`]: 2025-01-01 in milliseconds since the Unix epoch.
 const REVISION_EPOCH_MS: u64 = 1_735_689_600_000;

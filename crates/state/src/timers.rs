@@ -7,15 +7,15 @@
 use regent_types::duration::HumanDuration;
 use regent_types::{CommandId, Revision, SessionName};
 
-use crate::commands::delivery;
-use crate::homes::saves::SavedHome;
+use crate::core::commands::delivery;
 use crate::limits::MAX_PREFETCHES;
 use crate::operation::{Operation, SessionOperation};
 use crate::record::{AfterStop, Agent, Session, SessionState, SessionTimer, Timestamp};
-use crate::sessions::hosts::{self, DrainStep};
-use crate::sessions::{overdue, transfers};
 use crate::state::State;
 use crate::store::index::Timer;
+use crate::workloads::homes::saves::SavedHome;
+use crate::workloads::sessions::hosts::{self, DrainStep};
+use crate::workloads::sessions::{overdue, transfers};
 
 /// Result of [`State::due`].
 #[derive(Debug, Default)]
