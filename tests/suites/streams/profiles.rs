@@ -19,6 +19,7 @@ async fn chromium_opens_its_profile_after_a_kill_and_a_copy() {
         dev.agent_online(&"box".parse().unwrap()).await;
         // The template refuses to run without a sandbox, but `browser` has the same profiles there.
         let manifest = std::fs::read_to_string(deployed("templates/headless-chromium.yaml")).unwrap();
+        let manifest = manifest.replace("  icon: icons/globe.svg\n", "");
         let template = dev.write_secret("template.yaml", &manifest.replace("REGENT_PORT_GUARD", "UNSET"));
         dev.cli_output(&["template", "apply", "-f", template.to_str().unwrap()]);
         // Chromium opens its port only after it has locked the profile.

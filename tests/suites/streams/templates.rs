@@ -194,7 +194,8 @@ async fn forward(dev: &Dev, session: &SessionName, port: u16) -> SocketAddr {
 async fn headless_chromium_evaluates_a_script() {
     require_programs(&["chromium"]);
     let mut dev = cluster();
-    let errors = dev.cli_error(&["session", "create", "headless-chromium", "--wait"]);
+    let (code, _, errors) = dev.cli(&["session", "create", "headless-chromium", "--wait"]);
+    assert_eq!(code, 1);
     assert!(errors.contains("other Unix users could control"), "{errors}");
     let session = start_in_sandbox(&mut dev, "headless-chromium").await;
     let (node, host) = (&dev.file.nodes[0].http, format!("{session}.localhost"));
