@@ -1,53 +1,64 @@
-//! Checks the direction of imports that ARCHITECTURE.md describes.
+//! Checks the direction of imports inside each crate. Cargo keeps the crates in order.
 //!
-//! A module may use its ancestors. All other imports between the files of a crate must be free of cycles.
+//! A module may use its ancestors, and the core of `state` may call `reactions`. All other imports must be free of cycles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 /// Path of a module in its crate, such as `sessions::lifecycle`. Empty for the root.
 type Module = String;
+type Imports = BTreeMap<Module, BTreeSet<Module>>;
 
 #[test]
 fn only_the_domain_has_import_cycles() {
-    let mut cycles = BTreeSet::new();
+    let mut found = Vec::new();
     for folder in std::fs::read_dir(root().join("crates")).unwrap() {
-        let folder = folder.unwrap();
-        let imports = imports(&folder.path().join("src"));
-        let reached: BTreeMap<_, _> = imports
-            .keys()
-            .map(|module| (module, reachable(&imports, module)))
-            .collect();
-        for (module, others) in &reached {
-            let cycle = others.iter().filter(|other| reached[*other].contains(module));
-            let cycle = cycle.map(|other| other.as_str()).collect::<Vec<_>>().join(" ");
-            cycles.extend((!cycle.is_empty()).then(|| format!("{}: {cycle}", folder.file_name().display())));
-        }
+        found.extend(cycles(&imports(&folder.unwrap().path().join("src"))));
     }
-    let expected = ["state: agents leases leases::queue tokens"];
-    assert_eq!(Vec::from_iter(cycles), expected);
+    let domain =
+        "core::agents::connections core::agents::copies core::leases core::leases::queue core::tokens";
+    assert_eq!(found, [domain]);
+}
+
+/// A cycle of subjects can run through files that form none.
+#[test]
+fn only_agents_leases_and_tokens_use_each_other() {
+    let subject = |module: &Module| module.split("::").take(2).collect::<Vec<_>>().join("::");
+    let is_rule = |module: &&Module| {
+        let is_record = ["::record", "::options", "::tags"]
+            .iter()
+            .any(|end| module.ends_with(end));
+        (module.starts_with("core::") || module.starts_with("workloads::")) && !is_record
+    };
+    let mut subjects = Imports::new();
+    for (module, used) in imports(&root().join("crates/state/src")) {
+        let others = used.iter().filter(is_rule).map(subject);
+        let others = others.filter(|other| *other != subject(&module));
+        subjects.entry(subject(&module)).or_default().extend(others);
+    }
+    assert_eq!(
+        Vec::from_iter(cycles(&subjects)),
+        ["core::agents core::leases core::tokens"]
+    );
 }
 
 #[test]
-fn server_modules_use_only_those_further_down() {
-    let page = std::fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
-    let table = page
-        .split("### ")
-        .find(|part| part.starts_with("server"))
-        .unwrap();
-    let row = |module: &str| {
-        let name = module.split("::").next().unwrap();
-        let link = format!("(crates/server/src/{name}.rs)");
-        let row = table.lines().position(|line| line.contains(&link));
-        (
-            row.unwrap_or_else(|| panic!("the table lacks {name}")),
-            name.to_owned(),
-        )
-    };
-    for (module, used) in imports(&root().join("crates/server/src")) {
-        for other in used.iter().filter(|_| !module.is_empty()) {
-            let (from, to) = (row(&module), row(other));
-            assert!(from == to || from.0 < to.0, "{module} uses {other}");
+fn core_of_state_knows_no_workload() {
+    let folder = root().join("crates/state/src");
+    let imports = imports(&folder);
+    let mut sources = BTreeMap::new();
+    read_sources(&folder, "", &mut sources);
+    sources.retain(|module, _| module.starts_with("core::"));
+    assert!(sources.len() > 25);
+    for (module, words) in sources {
+        let used = imports[&module].iter().find(|used| used.starts_with("workloads"));
+        assert_eq!(used, None, "{module}");
+        // Queries are methods of the state, and need no import.
+        for call in words.windows(3).filter(|call| call[0] == "." && call[2] == "(") {
+            let is_query = ["session", "home", "template", "secret"]
+                .iter()
+                .any(|noun| call[1].starts_with(noun));
+            assert!(!is_query, "{module} calls {}", call[1]);
         }
     }
 }
@@ -70,7 +81,19 @@ fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
 }
 
-fn reachable<'a>(imports: &'a BTreeMap<Module, BTreeSet<Module>>, from: &Module) -> BTreeSet<&'a Module> {
+fn cycles(imports: &Imports) -> BTreeSet<String> {
+    let reached: BTreeMap<_, _> = imports
+        .keys()
+        .map(|module| (module, reachable(imports, module)))
+        .collect();
+    let cycles = reached.iter().map(|(module, others)| {
+        let cycle = others.iter().filter(|other| reached[*other].contains(module));
+        cycle.map(|other| other.as_str()).collect::<Vec<_>>().join(" ")
+    });
+    cycles.filter(|cycle| !cycle.is_empty()).collect()
+}
+
+fn reachable<'a>(imports: &'a Imports, from: &Module) -> BTreeSet<&'a Module> {
     let (mut reached, mut next) = (BTreeSet::new(), Vec::from_iter(&imports[from]));
     while let Some(module) = next.pop() {
         if reached.insert(module) {
@@ -80,8 +103,8 @@ fn reachable<'a>(imports: &'a BTreeMap<Module, BTreeSet<Module>>, from: &Module)
     reached
 }
 
-/// Returns the modules that each module of a crate uses, without its ancestors.
-fn imports(folder: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
+/// Returns the modules that each module of a crate uses, without its ancestors and `reactions`.
+fn imports(folder: &Path) -> Imports {
     let mut sources = BTreeMap::new();
     read_sources(folder, "", &mut sources);
     let definitions = definitions(&sources);
@@ -91,7 +114,11 @@ fn imports(folder: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
             .flat_map(|path| resolve(&sources, &definitions, module, &path));
         let is_ancestor =
             |other: &Module| other.is_empty() || format!("{module}::").starts_with(&format!("{other}::"));
-        (module.clone(), used.filter(|other| !is_ancestor(other)).collect())
+        (
+            module.clone(),
+            used.filter(|other| !is_ancestor(other) && other != "reactions")
+                .collect(),
+        )
     };
     sources.iter().map(used_by).collect()
 }

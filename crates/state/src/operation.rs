@@ -19,6 +19,7 @@ pub use crate::core::agents::connections::AgentConnected;
 pub use crate::core::agents::copies::RefuseCopy;
 pub use crate::core::agents::reports::AgentFolders;
 pub use crate::core::cluster::browser_access::FinishOrder;
+pub use crate::core::cluster::quotas::ChangeQuota;
 pub use crate::core::cluster::{AuditedRequest, InitCluster};
 pub use crate::core::commands::delivery::{CommandReport, OutcomeDetails};
 pub use crate::core::commands::requests::CreateCommand;
@@ -30,7 +31,6 @@ pub use crate::core::providers::names::NameClaim;
 pub use crate::core::providers::{SignIn, SignOut, VerifiedAccount};
 pub use crate::core::tokens::CreateToken;
 pub use crate::core::users::CreateUser;
-pub use crate::core::users::quota_change::ChangeQuota;
 use crate::core::{agents, cluster, commands, leases, logins, members, providers, tokens, users};
 use crate::disk::Disk;
 use crate::level::LATEST_LEVEL;
@@ -661,7 +661,7 @@ impl Operation {
             Self::SetBrowserAccess(settings) => cluster::browser_access::set(txn, settings.as_ref()),
             Self::BeginOrder { wall_ms } => cluster::browser_access::begin_order(txn, *wall_ms),
             Self::FinishOrder(op) => cluster::browser_access::finish_order(txn, op),
-            Self::SetDefaultQuota(quota) => cluster::set_default_quota(txn, *quota),
+            Self::SetDefaultQuota(quota) => cluster::quotas::set_default_quota(txn, *quota),
             Self::ReviewHome(id) => sessions::transfers::review(txn, *id),
             Self::RequestSave(path, request) => sessions::homes::request_save(txn, path, request),
             Self::ReportMirror(op) => homes::saves::stores::mirrors::report(txn, op),
@@ -707,7 +707,7 @@ impl Operation {
             Self::Unfreeze => cluster::unfreeze(txn),
             Self::ConfirmAccounts => cluster::confirm_accounts(txn),
             Self::AgentFolders(op) => agents::reports::folders(txn, op),
-            Self::ChangeQuota(op) => users::quota_change::apply(txn, op),
+            Self::ChangeQuota(op) => cluster::quotas::apply(txn, op),
             Self::FreeDisk(op) => homes::discarded::free_disk(txn, op),
             Self::Prune => prune::prune(txn),
             Self::Campaign(op) => leases::queue::campaign(txn, op),

@@ -98,6 +98,11 @@ pub(crate) fn agent_leads(txn: &mut Txn<'_>, id: &AgentId, inventory: Option<&In
     homes::continue_deletions(txn, id);
 }
 
+/// Returns true if an agent has a home, or a copy of one.
+pub(crate) fn has_files_on(state: &State, id: &AgentId) -> bool {
+    state.homes_of_agent(id).next().is_some() || state.saved_homes_on(id).next().is_some()
+}
+
 /// Returns a session that may be running, because its start command was sent.
 pub(crate) fn running_session(state: &State, agent: &AgentId) -> Option<SessionName> {
     let mut sessions = state.sessions_of_agent(agent);

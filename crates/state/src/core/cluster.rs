@@ -19,6 +19,7 @@ use crate::txn::Txn;
 
 pub(crate) mod browser_access;
 pub(crate) mod keys;
+pub(crate) mod quotas;
 pub(crate) mod record;
 mod recovery_key;
 
@@ -127,15 +128,6 @@ pub(crate) fn raise_level(txn: &mut Txn<'_>, feature_level: u32) -> Applied {
     let mut cluster = Cluster::clone(&find(txn));
     cluster.feature_level = feature_level;
     txn.put_without_event(cluster);
-    Ok(Outcome::Done)
-}
-
-/// Sets the default quota. Sessions that exceed it keep running.
-pub(crate) fn set_default_quota(txn: &mut Txn<'_>, quota: Quota) -> Applied {
-    txn.authorize(Permission::ManageCluster)?;
-    let mut cluster = Cluster::clone(&find(txn));
-    cluster.default_quota = quota;
-    txn.put(EventKind::ClusterDefaultQuotaSet, cluster);
     Ok(Outcome::Done)
 }
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::core::tokens::{self, CreateToken};
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
+use crate::reactions;
 use crate::record::{ApiToken, Member, Subject};
 use crate::state::State;
 use crate::store::tables::{EventKind, RecordKind};
@@ -152,8 +153,7 @@ pub(crate) fn enrol(txn: &mut Txn<'_>, hash: &[u8; 32], op: &CreateToken) -> App
 /// Returns true if a new agent with this id would inherit something: rights, homes, or the place beside a node.
 pub(crate) fn is_name_taken(state: &State, name: &AgentId) -> bool {
     let has_token = state.tokens_of(&Subject::Agent(name.clone())).next().is_some();
-    let has_homes =
-        state.homes_of_agent(name).next().is_some() || state.saved_homes_on(name).next().is_some();
+    let has_homes = reactions::has_files_on(state, name);
     let has_node = state
         .members()
         .values()

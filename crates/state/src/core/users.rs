@@ -17,7 +17,6 @@ use crate::store::tables::EventKind;
 use crate::txn::Txn;
 
 mod audience;
-pub(crate) mod quota_change;
 pub(crate) mod record;
 
 /// Arguments of [`Operation::CreateUser`](crate::Operation::CreateUser).

@@ -16,12 +16,12 @@ use std::collections::BTreeSet;
 
 use regent_types::{HomeId, NodeId, RepositoryId, StoreId};
 
-use self::record::{Repository, Store};
+use self::record::Repository;
 use super::record::Save;
 use crate::limits::STORE_REPLACE_TIMEOUT_MS;
 use crate::outcome::Applied;
 use crate::policy::Permission;
-use crate::record::{Cluster, Member, RecoveryKey};
+use crate::record::{Cluster, Member, RecoveryKey, Store};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;

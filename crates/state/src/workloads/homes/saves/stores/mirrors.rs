@@ -20,11 +20,12 @@ use regent_types::{RepositoryId, Revision, StoreId};
 use serde::{Deserialize, Serialize};
 
 use super::placement::StoreMap;
-use super::record::{Head, Mirror, Repository, RepositorySize, Store};
+use super::record::{Head, Mirror, Repository, RepositorySize};
 use super::update;
 use crate::limits::{MIRROR_CHECK_INTERVAL_MS, MIRRORS};
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
+use crate::record::Store;
 use crate::state::State;
 use crate::time::Timestamp;
 use crate::txn::Txn;

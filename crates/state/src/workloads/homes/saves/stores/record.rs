@@ -6,7 +6,7 @@ use regent_types::id::FileName;
 use regent_types::{HomeId, RepositoryId, Revision, StoreId, UserId};
 use serde::{Deserialize, Serialize};
 
-use crate::record::{Disk, Save};
+use crate::record::Save;
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Deadline};
 
@@ -121,38 +121,5 @@ impl Mirror {
     /// Returns true if it has all files of this many saves.
     pub fn has(&self, saves: u32) -> bool {
         !self.is_damaged && self.head.saves >= saves
-    }
-}
-
-/// Store of a member. Members that share one have the same id.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Store {
-    /// Random id in the root of the store. An emptied store gets a new one.
-    pub id: StoreId,
-    /// Folder or bucket, as `restic` writes it.
-    pub location: String,
-    /// Boot id of the machine with the folder; `None` for a bucket.
-    pub machine: Option<String>,
-    /// True if it takes no more files.
-    pub is_full: bool,
-    /// Disk of the folder; `None` for a bucket.
-    pub disk: Option<Disk>,
-    /// False until the member has seen that no file is missing. The disk may be an older one after each start.
-    pub is_checked: bool,
-    /// Reason why the member has not been able to serve it for some time.
-    pub problem: Option<String>,
-    /// Reason why the member cannot read or write all manifests.
-    pub manifest_error: Option<String>,
-    /// Some of its repositories that the log does not know.
-    pub unknown: Vec<RepositoryId>,
-}
-
-impl Store {
-    /// Returns the bytes for anything but new changes. See [`Disk::spare`].
-    pub fn spare(&self) -> u64 {
-        if self.is_full {
-            return 0;
-        }
-        self.disk.map_or(u64::MAX, |disk| disk.spare())
     }
 }

@@ -1,12 +1,14 @@
-//! Changes single limits of a quota in one step, so that two admins never undo each other's change.
+//! Sets the default quota, and changes single limits of a quota in one step, so that two admins never undo each other's change.
 
 use regent_types::UserName;
 use serde::{Deserialize, Serialize};
 
-use crate::core::cluster;
-use crate::outcome::Applied;
+use super::find;
+use crate::core::users;
+use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
-use crate::record::{Quota, User};
+use crate::record::{Cluster, Quota, User};
+use crate::store::tables::EventKind;
 use crate::txn::Txn;
 
 /// Arguments of [`Operation::ChangeQuota`](crate::Operation::ChangeQuota). `None` keeps a limit, and `Some(None)` removes it.
@@ -25,11 +27,11 @@ pub struct ChangeQuota {
 pub(crate) fn apply(txn: &mut Txn<'_>, op: &ChangeQuota) -> Applied {
     let Some(name) = &op.user else {
         let quota = op.applied_to(txn.state().default_quota());
-        return cluster::set_default_quota(txn, quota);
+        return set_default_quota(txn, quota);
     };
     txn.authorize(Permission::SetQuota)?;
     let quota = op.applied_to(txn.state().require::<User>(name)?.quota);
-    super::set_quota(txn, name, quota)
+    users::set_quota(txn, name, quota)
 }
 
 impl ChangeQuota {
@@ -42,4 +44,13 @@ impl ChangeQuota {
             gpu: self.gpu.unwrap_or(quota.gpu),
         }
     }
+}
+
+/// Sets the default quota. Sessions that exceed it keep running.
+pub(crate) fn set_default_quota(txn: &mut Txn<'_>, quota: Quota) -> Applied {
+    txn.authorize(Permission::ManageCluster)?;
+    let mut cluster = Cluster::clone(&find(txn));
+    cluster.default_quota = quota;
+    txn.put(EventKind::ClusterDefaultQuotaSet, cluster);
+    Ok(Outcome::Done)
 }
