@@ -2,6 +2,7 @@
 
 pub(crate) mod body;
 pub(crate) mod error;
+mod handle;
 pub(crate) mod idempotency;
 pub(crate) mod openapi;
 pub(crate) mod paging;
@@ -10,3 +11,5 @@ pub(crate) mod registration;
 pub(crate) mod response;
 pub(crate) mod slow_reader;
 pub(crate) mod validate;
+
+pub(crate) use self::handle::Api;

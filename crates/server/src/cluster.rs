@@ -66,6 +66,10 @@ impl ClusterHandle {
         &self.node
     }
 
+    pub(crate) fn leader(&self) -> &LeaderClient {
+        &self.leader
+    }
+
     /// Returns the id of this node.
     pub(crate) fn id(&self) -> NodeId {
         self.node.id()

@@ -19,6 +19,7 @@ mod socket;
 mod streamspace;
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use axum::Extension;
 use axum::extract::rejection::QueryRejection;
@@ -36,14 +37,27 @@ use tracing::field::Empty;
 
 use self::connection::ConnectionParams;
 use crate::agents::connection_key::ConnectionKeys;
+use crate::agents::registry::ConnectionRegistry;
+use crate::api::Api;
 use crate::api::error::ApiError;
 use crate::api::openapi::ReadProblems;
-use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller as Caller;
+use crate::leases::keepalive::KeepaliveBatcher;
+use crate::leases::waiters::LeaseWaiters;
+use crate::readiness::Readiness;
 
 /// Initial read buffer of a connection, in bytes; it grows for larger frames. A node holds thousands of connections, and
 /// most frames have a few hundred bytes.
 const READ_BUFFER: usize = 4 << 10;
+
+/// The parts of a node that the connections of agents use.
+pub(crate) struct Gateway {
+    pub(crate) api: Api,
+    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) registry: ConnectionRegistry,
+    pub(crate) keepalives: KeepaliveBatcher,
+    pub(crate) waiters: LeaseWaiters,
+}
 
 /// Query of `GET /api/v1/agents/connect`.
 #[derive(Debug, Deserialize)]
@@ -74,12 +88,13 @@ pub(crate) struct ConnectQuery {
         ("protocol" = Option<u32>, Query, description = "Protocol version, currently 3. Without it, an agent that does not send `hello` within 2 s is treated as a StreamSpace v2 agent")),
     responses((status = 101, description = "Switched to WebSocket"), ReadProblems))]
 pub(crate) async fn connect(
-    State(app): State<AppState>,
+    State(gateway): State<Arc<Gateway>>,
     query: Result<Query<ConnectQuery>, QueryRejection>,
     headers: HeaderMap,
     peer: Option<Extension<ConnectInfo<SocketAddr>>>,
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
 ) -> Result<Response, ApiError> {
+    let api = &gateway.api;
     let Query(query) = query.map_err(|error| ApiError::field("agent_id", error.body_text()))?;
     let agent =
         AgentId::new(&query.agent_id).map_err(|error| ApiError::field("agent_id", error.to_string()))?;
@@ -95,26 +110,26 @@ pub(crate) async fn connect(
             ));
         }
     };
-    let (token, opened_at) = match authenticate(&app, &agent, &headers).await {
+    let (token, opened_at) = match authenticate(api, &agent, &headers).await {
         Err(error) if error.code() == Code::Unauthenticated => {
-            return Err(deletion(&app, &agent, &query).await.unwrap_or(error));
+            return Err(deletion(api, &agent, &query).await.unwrap_or(error));
         }
         authenticated => authenticated?,
     };
     let upgrade = upgrade.map_err(|error| ApiError::new(Code::InvalidRequest, error.body_text()))?;
-    if app.readiness().is_draining() {
+    if gateway.readiness.is_draining() {
         return Err(ApiError::new(
             Code::NotServing,
             "this node is stopping; connect to another node",
         ));
     }
-    let Some((guard, stream_requests)) = app.registry().register(&agent) else {
+    let Some((guard, stream_requests)) = gateway.registry.register(&agent) else {
         let detail =
             "this node, or this agent on this node, has too many connections; connect to another node";
         return Err(ApiError::busy(detail, 5));
     };
     let address =
-        peer.map(|Extension(ConnectInfo(peer))| app.options().trusted_proxies.client(peer.ip(), &headers));
+        peer.map(|Extension(ConnectInfo(peer))| api.options().trusted_proxies.client(peer.ip(), &headers));
     let params = ConnectionParams {
         agent,
         replica,
@@ -122,12 +137,12 @@ pub(crate) async fn connect(
         address: address
             .map(|ip| ip.to_canonical().to_string())
             .unwrap_or_default(),
-        node: app.id(),
-        heartbeat_ms: app.options().heartbeat_ms(),
-        stale_ms: app.options().stale_ms(),
+        node: api.id(),
+        heartbeat_ms: api.options().heartbeat_ms(),
+        stale_ms: api.options().stale_ms(),
         opened_at,
         // Read after the registration, so that a rotation either comes before this or closes the connection.
-        keys: ConnectionKeys::new(&app.options().signing_secret()),
+        keys: ConnectionKeys::new(&api.options().signing_secret()),
         expects_hello: protocol.is_some_and(|protocol| protocol >= PROTOCOL),
     };
     let replica = Some(params.replica.as_str()).filter(|name| !name.is_empty());
@@ -139,7 +154,8 @@ pub(crate) async fn connect(
         .max_frame_size(MAX_FRAME)
         .on_upgrade(async move |socket| {
             // An agent that causes a panic reconnects to another node. It must not stop one node after another.
-            let _ = contain(socket::run(app, socket, params, guard, stream_requests).instrument(span)).await;
+            let _ =
+                contain(socket::run(gateway, socket, params, guard, stream_requests).instrument(span)).await;
         });
     Ok(response.into_response())
 }
@@ -150,13 +166,13 @@ pub(crate) async fn connect(
 /// The read is linearizable: the agent may have been registered on another node just before, and a node without a quorum
 /// must not accept agents.
 async fn authenticate(
-    app: &AppState,
+    api: &Api,
     agent: &AgentId,
     headers: &HeaderMap,
 ) -> Result<(TokenId, Revision), ApiError> {
-    let caller = Caller::authenticate(app, headers).await?;
-    caller.authorize(&app.node().view().state, Permission::ConnectAgent(agent))?;
-    let view = app.read().await?;
+    let caller = Caller::authenticate(api, headers).await?;
+    caller.authorize(&api.node().view().state, Permission::ConnectAgent(agent))?;
+    let view = api.read().await?;
     if view.state.agent(agent).is_none() {
         return Err(ApiError::new(
             Code::AgentNotFound,
@@ -168,7 +184,7 @@ async fn authenticate(
 
 /// Returns the error for a deleted agent if this is the cluster that it knows, and the agent is missing or was replaced by
 /// another runtime. A restored cluster has another id.
-async fn deletion(app: &AppState, agent: &AgentId, query: &ConnectQuery) -> Option<ApiError> {
+async fn deletion(api: &Api, agent: &AgentId, query: &ConnectQuery) -> Option<ApiError> {
     let gone = |state: &regent_state::State| {
         state.cluster_id().filter(|id| id.as_str() == query.cluster)?;
         let problem = Problem::new(Code::Gone, format!("agent {agent} was deleted; end its programs"));
@@ -178,6 +194,6 @@ async fn deletion(app: &AppState, agent: &AgentId, query: &ConnectQuery) -> Opti
             Some(current) => (*query.led.as_ref()? != current.runtime_id).then_some(problem),
         }
     };
-    gone(&app.node().view().state)?;
-    gone(&app.read().await.ok()?.state).map(ApiError::from)
+    gone(&api.node().view().state)?;
+    gone(&api.read().await.ok()?.state).map(ApiError::from)
 }

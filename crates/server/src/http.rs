@@ -18,6 +18,7 @@ pub(crate) mod event_view;
 mod events;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
+pub(crate) mod handles;
 mod health;
 mod history;
 mod home_jobs;
@@ -54,19 +55,18 @@ mod users;
 mod wait;
 
 use regent_state::{AnyRecord, State};
+pub(crate) use router::HttpService;
+pub use router::openapi_json;
 use serde_json::{Value, json};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use self::handles::Handles;
 use crate::api::openapi;
-use crate::app::AppState;
 use crate::{gateway, streams};
 
-pub(crate) use router::HttpService;
-pub use router::openapi_json;
-
 /// Returns all routes. `#[utoipa::path]` at each handler declares its path, method and documentation.
-fn routes() -> OpenApiRouter<AppState> {
+fn routes() -> OpenApiRouter<Handles> {
     OpenApiRouter::with_openapi(openapi::base())
         .routes(routes!(login::login))
         .routes(routes!(login::redeem_link))

@@ -7,7 +7,6 @@
 
 mod agents;
 mod api;
-mod app;
 mod audit_log;
 mod auth;
 mod backups;

@@ -15,25 +15,27 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::app::AppState;
+use crate::agents::registry::ConnectionRegistry;
+use crate::api::Api;
+use crate::problems::NodeProblems;
 
 /// Interval at which each task looks for work.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs until it is dropped.
-pub(crate) async fn run(app: AppState) {
+pub(crate) async fn run(api: Api, problems: NodeProblems, registry: ConnectionRegistry) {
     tokio::join!(
-        keyring::run(&app),
-        root_login::run(&app),
-        browser_certificate::run(&app)
+        keyring::run(&api, &problems, &registry),
+        root_login::run(&api, &problems),
+        browser_certificate::run(&api)
     );
 }
 
 /// Reads or writes files of the data folder on a thread that may block.
 async fn in_data_folder<T: Send + 'static>(
-    app: &AppState,
+    api: &Api,
     work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    let data = app.options().data.clone();
+    let data = api.options().data.clone();
     tokio::task::spawn_blocking(move || work(&data)).await?
 }

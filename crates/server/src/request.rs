@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{FromRequest, FromRequestParts};
+use axum::extract::{FromRef, FromRequest, FromRequestParts};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, Request, StatusCode, header};
 use bytes::Bytes;
@@ -26,8 +26,7 @@ use tokio::time::Instant;
 
 use crate::api::error::{ApiError, Result, not_serving};
 use crate::api::query::{Consistency, Read};
-use crate::api::{body, idempotency};
-use crate::app::AppState;
+use crate::api::{Api, body, idempotency};
 use crate::auth::caller::AuthenticatedCaller;
 use crate::replica::{Proposed, View};
 
@@ -35,7 +34,7 @@ use crate::replica::{Proposed, View};
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// An authenticated read.
 pub(crate) struct ReadRequest {
-    app: AppState,
+    pub(crate) api: Api,
     caller: AuthenticatedCaller,
 }
 
@@ -48,15 +47,16 @@ pub(crate) struct ReadView {
     pub(crate) ask_leader: bool,
 }
 
-impl FromRequestParts<AppState> for ReadRequest {
+impl<S: Send + Sync> FromRequestParts<S> for ReadRequest
+where
+    Api: FromRef<S>,
+{
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self> {
-        let caller = AuthenticatedCaller::authenticate(app, &parts.headers).await?;
-        Ok(Self {
-            app: app.clone(),
-            caller,
-        })
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self> {
+        let api = Api::from_ref(state);
+        let caller = AuthenticatedCaller::authenticate(&api, &parts.headers).await?;
+        Ok(Self { api, caller })
     }
 }
 
@@ -68,18 +68,18 @@ impl ReadRequest {
 
     /// Records a request in the log before it is executed. See [`WriteRequest::audit`].
     pub(crate) async fn audit(&self, requested: AuditedRequest) -> Result<()> {
-        audit(&self.app, &self.caller, requested).await
+        audit(&self.api, &self.caller, requested).await
     }
 
     /// Returns the state with the requested consistency.
     pub(crate) async fn view(&self, read: Read) -> Result<ReadView> {
-        let node = self.app.node();
+        let node = self.api.node();
         // A stale response may be old, but never wrong. A node that diverged from the majority must not answer.
         if let Some(why) = node.out_of_service() {
             return Err(not_serving(why));
         }
         let fresh = match read.consistency {
-            Consistency::Linearizable => Some(self.app.read().await?),
+            Consistency::Linearizable => Some(self.api.read().await?),
             Consistency::Stale => None,
         };
         let mut view = fresh.unwrap_or_else(|| node.view());
@@ -99,7 +99,7 @@ impl ReadRequest {
     async fn at_least(&self, index: Revision, consistency: Consistency) -> Result<View> {
         if consistency == Consistency::Stale {
             match self
-                .app
+                .api
                 .node()
                 .wait_for(index, Instant::now() + CATCH_UP_TIMEOUT)
                 .await
@@ -108,17 +108,12 @@ impl ReadRequest {
                 waited => return Ok(waited?),
             }
         }
-        let view = self.app.read().await?;
+        let view = self.api.read().await?;
         if view.revision < index {
             let message = format!("the cluster has only reached revision {}", view.revision);
             return Err(ApiError::field("min_index", message).at(view.revision));
         }
         Ok(view)
-    }
-
-    /// Returns the application state of this node.
-    pub(crate) fn app(&self) -> &AppState {
-        &self.app
     }
 }
 
@@ -146,7 +141,7 @@ impl ReadView {
 
 /// An authenticated write with its unparsed body.
 pub(crate) struct WriteRequest {
-    pub(crate) app: AppState,
+    pub(crate) api: Api,
     /// The caller, with its role in the state of this node. Applying the operation checks the permission again.
     pub(crate) caller: AuthenticatedCaller,
     headers: HeaderMap,
@@ -154,12 +149,16 @@ pub(crate) struct WriteRequest {
     pub(crate) idempotency: Option<Idempotency>,
 }
 
-impl FromRequest<AppState> for WriteRequest {
+impl<S: Send + Sync> FromRequest<S> for WriteRequest
+where
+    Api: FromRef<S>,
+{
     type Rejection = ApiError;
 
-    async fn from_request(request: Request<Body>, app: &AppState) -> Result<Self> {
+    async fn from_request(request: Request<Body>, state: &S) -> Result<Self> {
+        let api = Api::from_ref(state);
         // Authenticates first, so that no large body is read from an unknown client.
-        let caller = AuthenticatedCaller::authenticate(app, request.headers()).await?;
+        let caller = AuthenticatedCaller::authenticate(&api, request.headers()).await?;
         let (
             Parts {
                 method, uri, headers, ..
@@ -173,7 +172,7 @@ impl FromRequest<AppState> for WriteRequest {
             None // PUT, PATCH and DELETE are idempotent or use If-Match
         };
         Ok(Self {
-            app: app.clone(),
+            api,
             caller,
             headers,
             body,
@@ -186,7 +185,7 @@ impl WriteRequest {
     /// Answers 403 unless the caller has the permission in the state of this node. For requests that do expensive work before
     /// they propose their operation, or have none.
     pub(crate) fn authorize(&self, permission: Permission<'_>) -> Result<()> {
-        self.caller.authorize(&self.app.node().view().state, permission)
+        self.caller.authorize(&self.api.node().view().state, permission)
     }
 
     /// Parses the required body.
@@ -217,7 +216,7 @@ impl WriteRequest {
     /// Records a request in the log before it is executed, for operations that do not write an event
     /// themselves.
     pub(crate) async fn audit(&self, requested: AuditedRequest) -> Result<()> {
-        audit(&self.app, &self.caller, requested).await
+        audit(&self.api, &self.caller, requested).await
     }
 
     /// Proposes an operation, but returns a rejection separately, for handlers that react to it.
@@ -230,19 +229,19 @@ impl WriteRequest {
             idempotency: self.idempotency.clone(),
             operation,
         };
-        Ok(Committed::from_proposal(self.app.propose(request).await?))
+        Ok(Committed::from_proposal(self.api.propose(request).await?))
     }
 }
 
 /// See [`WriteRequest::audit`].
-async fn audit(app: &AppState, caller: &AuthenticatedCaller, requested: AuditedRequest) -> Result<()> {
+async fn audit(api: &Api, caller: &AuthenticatedCaller, requested: AuditedRequest) -> Result<()> {
     tracing::info!(by = %caller.principal, ?requested, "operator request");
     let proposal = Proposal {
         caller: Caller::Token(caller.token.clone()),
         idempotency: None,
         operation: Operation::AuditedRequest(requested),
     };
-    match app.propose(proposal).await {
+    match api.propose(proposal).await {
         Ok(proposed) => {
             let done = Committed::from_proposal(proposed)
                 .map_err(|(rejection, revision)| ApiError::from(rejection).at(revision))?;

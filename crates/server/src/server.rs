@@ -15,12 +15,13 @@ use tokio_util::task::TaskTracker;
 use crate::agents::registry::ConnectionRegistry;
 use crate::agents::waiting_streams::WaitingStreams;
 use crate::agents::work_watch::WorkWatch;
-use crate::app::{AppParts, AppState};
+use crate::api::Api;
 use crate::audit_log::AuditLog;
-use crate::auth::rate_limit::RequestLimiter;
 use crate::browser_access::BrowserEndpoint;
 use crate::cluster::ClusterHandle;
+use crate::gateway::{self, Gateway};
 use crate::history::{self, MetricHistory};
+use crate::http::handles::Services;
 use crate::leader::client::LeaderClient;
 use crate::leader::peer_service::RequestHandler;
 use crate::leader::service::{self, LeaderService};
@@ -37,9 +38,10 @@ use crate::relay::broker::StreamBroker;
 use crate::relay::clients::StreamClients;
 use crate::replica::Node;
 use crate::sign_in::Providers;
-use crate::stores::HomeStore;
-use crate::streams::client_checks;
-use crate::{backups, dispatcher, gateway, http, listener, renewal, status, timers};
+use crate::status::{self, Monitor};
+use crate::stores::{HomeStore, remote};
+use crate::streams::{Streams, client_checks};
+use crate::{backups, dispatcher, http, listener, renewal, timers};
 
 /// Interval at which [`Server::ready`] checks readiness, which depends on more than one event.
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -75,7 +77,7 @@ pub enum Error {
 
 /// A running node.
 pub struct Server {
-    app: AppState,
+    gateway: Arc<Gateway>,
     http_addr: SocketAddr,
     peer_addr: SocketAddr,
     /// Stops the HTTP server.
@@ -119,12 +121,13 @@ impl Server {
         let home_store = home_store.transpose()?;
         let work_watch = WorkWatch::default();
         let problems = NodeProblems::default();
+        let store = home_store.clone();
         let handler = Arc::new(RequestHandler::new(
             leader_service.clone(),
             registry.clone(),
             waiting_streams.clone(),
             data_dir,
-            home_store.clone(),
+            Box::new(move |header| remote::accept(store.as_ref()?, header)),
             problems.clone(),
         ));
         let node = Node::start(raft_options(&options, peer_listener)?, handler.clone()).await?;
@@ -141,27 +144,41 @@ impl Server {
         let waiters = LeaseWaiters::new(cluster.clone(), leader.clone(), http_stop.clone());
         let node_info = NodeInfoCache::default();
         let history = MetricHistory::default();
-        let app = AppState::new(AppParts {
-            cluster: cluster.clone(),
-            options: options.clone(),
-            browsers: browsers.clone(),
+        let providers = Arc::new(Providers::default());
+        let api = Api::new(
+            cluster.clone(),
+            options.clone(),
+            browsers.clone(),
+            http_stop.clone(),
+        );
+        let gateway = Arc::new(Gateway {
+            api: api.clone(),
             readiness: readiness.clone(),
-            leader: leader.clone(),
+            registry: registry.clone(),
             keepalives: KeepaliveBatcher::spawn(leader.clone(), stop.clone()),
             waiters: waiters.clone(),
-            registry: registry.clone(),
+        });
+        let streams = Streams {
+            api: api.clone(),
+            broker: StreamBroker::new(leader.clone(), waiting_streams, options.advertise_http.clone()),
+            clients: StreamClients::new(http_stop.clone()),
+        };
+        let monitor = Arc::new(Monitor {
+            api: api.clone(),
+            readiness: readiness.clone(),
             node_info: node_info.clone(),
-            problems: ProblemTracker::default(),
             node_problems: problems.clone(),
+            problems: ProblemTracker::default(),
+        });
+        let services = Services {
+            gateway: gateway.clone(),
+            streams: streams.clone(),
+            monitor: monitor.clone(),
             history: history.clone(),
-            streams: StreamBroker::new(leader.clone(), waiting_streams, options.advertise_http.clone()),
-            stream_clients: StreamClients::new(http_stop.clone()),
-            rates: RequestLimiter::new(options.limits.requests_per_second),
-            providers: Providers::default(),
+            providers: providers.clone(),
             home_store: home_store.clone(),
             work_watch: work_watch.clone(),
-            http_stop: http_stop.clone(),
-        });
+        };
 
         let tasks = TaskTracker::new();
         let members = MembershipReconciler::new(cluster.clone(), node_info.clone(), options.clone());
@@ -172,26 +189,35 @@ impl Server {
         tasks.spawn(history::run(history, node.clone(), stop.clone()).boxed());
         tasks.spawn(bootstrap::run(cluster.clone(), options.clone(), stop.clone()).boxed());
         tasks.spawn(service::run(leader_service.clone(), node.clone(), stop.clone()).boxed());
-        tasks.spawn(dispatcher::run(node, registry, waiters.clone(), work_watch, stop.clone()).boxed());
+        tasks.spawn(
+            dispatcher::run(
+                node.clone(),
+                registry.clone(),
+                waiters.clone(),
+                work_watch,
+                stop.clone(),
+            )
+            .boxed(),
+        );
         tasks.spawn(waiters::run(waiters, stop.clone()).boxed());
-        tasks.spawn(client_checks::run(app.clone(), stop.clone()).boxed());
-        tasks.spawn(gateway::quorum_watch::run(app.clone(), stop.clone()).boxed());
-        tasks.spawn(gateway::orphaned_connections::run(app.clone(), stop.clone()).boxed());
-        tasks.spawn(timers::run(app.clone(), cluster.clone(), leader_service, stop.clone()).boxed());
+        tasks.spawn(client_checks::run(streams.clone(), stop.clone()).boxed());
+        tasks.spawn(gateway::quorum_watch::run(gateway.clone(), stop.clone()).boxed());
+        tasks.spawn(gateway::orphaned_connections::run(gateway.clone(), stop.clone()).boxed());
+        tasks.spawn(timers::run(cluster.clone(), streams.broker, leader_service, stop.clone()).boxed());
         tasks.spawn(timers::time::run(cluster.clone(), stop.clone()).boxed());
         let until_stopped =
             |task: BoxFuture<'static, ()>| tasks.spawn(stop.clone().run_until_cancelled_owned(task));
         until_stopped(timers::stores::run(cluster.clone(), home_store, problems.clone()).boxed());
-        until_stopped(status::run(app.clone()).boxed());
+        until_stopped(status::run(monitor, providers).boxed());
         if options.memory.is_none() {
             until_stopped(admin_token::serve(cluster.clone(), options.data.clone()).boxed());
         }
         // A simulated network has neither certificates nor browsers.
         if options.sockets.is_none() {
-            until_stopped(renewal::run(app.clone()).boxed());
+            until_stopped(renewal::run(api, problems.clone(), registry).boxed());
             until_stopped(
                 browsers
-                    .follow(app.node().clone(), options.clone(), problems.clone())
+                    .follow(node.clone(), options.clone(), problems.clone())
                     .boxed(),
             );
         }
@@ -208,7 +234,7 @@ impl Server {
             );
         }
         if let Some(log) = audit_log {
-            tasks.spawn(log.run(app.node().clone(), problems, stop.clone()).boxed());
+            tasks.spawn(log.run(node.clone(), problems, stop.clone()).boxed());
         }
         if let Some(credentials) = options.tls.clone() {
             tasks.spawn(credentials.follow(stop.clone()).boxed());
@@ -216,11 +242,11 @@ impl Server {
         tasks.spawn(cluster.confirm_first_read(stop.clone()).boxed());
         tasks.close();
 
-        let service = Arc::new(http::HttpService::new(app.clone()));
+        let service = Arc::new(http::HttpService::new(services));
         let http = tokio::spawn(http_port.serve(service, options.limits, http_stop.clone()));
-        tracing::info!(node = %app.id(), http = %http_addr, peer = %peer_addr, "node started");
+        tracing::info!(node = %options.node, http = %http_addr, peer = %peer_addr, "node started");
         Ok(Self {
-            app,
+            gateway,
             http_addr,
             peer_addr,
             http_stop,
@@ -243,12 +269,12 @@ impl Server {
     /// Returns the Raft node, for simulations that compare the states of nodes.
     #[doc(hidden)]
     pub fn node(&self) -> &Node {
-        self.app.node()
+        self.gateway.api.node()
     }
 
     /// Waits until the node can serve requests. `/readyz` reports the same.
     pub async fn ready(&self) {
-        while self.app.readiness().prove().await.is_err() {
+        while self.gateway.readiness.prove().await.is_err() {
             tokio::time::sleep(READY_CHECK_INTERVAL).await;
         }
     }
@@ -259,12 +285,13 @@ impl Server {
     /// The node is not in the member table yet, or the cluster has no quorum.
     pub async fn name_first_machine(&self, name: AgentId, agent_token: Option<&str>) -> Result<(), String> {
         let operation = regent_state::Operation::NameFirstMachine {
-            node: self.app.id(),
+            node: self.gateway.api.id(),
             name,
             agent_token: agent_token.map(crate::recovery::hash_token).transpose()?,
         };
         let proposed = self
-            .app
+            .gateway
+            .api
             .propose_own(operation)
             .await
             .map_err(|error| error.to_string())?;
@@ -276,15 +303,15 @@ impl Server {
 
     /// Waits until the node has failed and returns the reason. The process should then exit with an error.
     pub async fn failed(&self) -> String {
-        self.app.node().failed().await
+        self.gateway.api.node().failed().await
     }
 
     /// Stops the node within 5 s: disconnects its agents, finishes the requests in flight, transfers the leadership and
     /// closes the store.
     pub async fn shutdown(self) {
-        tracing::info!(node = %self.app.id(), "node stopping");
-        self.app.readiness().start_draining();
-        let registry = self.app.registry();
+        tracing::info!(node = %self.gateway.api.id(), "node stopping");
+        self.gateway.readiness.start_draining();
+        let registry = &self.gateway.registry;
         registry.close_all("this node is stopping; connect to another node");
         let mut count = registry.count();
         let disconnected = count.wait_for(|count| *count == 0);
@@ -301,13 +328,13 @@ impl Server {
             tracing::warn!("failed to finish all requests in time; aborting them");
             http.abort();
         }
-        let stopped = self.app.node().shutdown();
+        let stopped = self.gateway.api.node().shutdown();
         if tokio::time::timeout(STORE_TIMEOUT, stopped).await.is_err() {
             tracing::warn!("failed to close the store in time; stopping anyway");
         }
         self.stop.cancel();
         self.tasks.wait().await;
-        tracing::info!(node = %self.app.id(), "node stopped");
+        tracing::info!(node = %self.gateway.api.id(), "node stopped");
     }
 }
 

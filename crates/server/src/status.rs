@@ -12,6 +12,7 @@ pub(crate) mod saves;
 mod sessions;
 pub(crate) mod tolerance;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use regent_raft::time::system::wall_ms;
@@ -19,34 +20,53 @@ use regent_state::State;
 use regent_types::Time;
 use tokio::time::{Instant, sleep};
 
-use crate::app::AppState;
-use crate::problems::{Finding, ProblemCode, Readers};
+use crate::api::Api;
+use crate::membership::node_info_cache::NodeInfoCache;
+use crate::problems::{Finding, NodeProblems, ProblemCode, ProblemTracker, Readers};
+use crate::readiness::Readiness;
+use crate::replica::Node;
+use crate::sign_in::Providers;
 
 /// Interval of the checks. A request of an operator also runs them.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The sources of the status, and its problems.
+pub(crate) struct Monitor {
+    pub(crate) api: Api,
+    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) node_info: NodeInfoCache,
+    pub(crate) node_problems: NodeProblems,
+    pub(crate) problems: ProblemTracker,
+}
+
+impl Monitor {
+    pub(crate) fn node(&self) -> &Node {
+        self.api.node()
+    }
+}
+
 /// Runs the checks until it is dropped.
-pub(crate) async fn run(app: AppState) {
+pub(crate) async fn run(monitor: Arc<Monitor>, providers: Arc<Providers>) {
     let checks = async {
         loop {
-            own::check(&app);
-            let members = app.node().status().members;
+            own::check(&monitor);
+            let members = monitor.node().status().members;
             let applied = members.iter().map(|member| member.revision.0).max();
-            app.problems().record_applied(applied.unwrap_or_default());
-            check(&app, &app.node().view().state);
+            monitor.problems.record_applied(applied.unwrap_or_default());
+            check(&monitor, &monitor.node().view().state);
             sleep(CHECK_INTERVAL).await;
         }
     };
-    tokio::join!(checks, own::check_providers(&app));
+    tokio::join!(checks, own::check_providers(&monitor, &providers));
 }
 
 /// Updates the list of problems.
-pub(crate) fn check(app: &AppState, state: &State) {
-    let now = app.node().cluster_now();
-    let mut found = members::find(app, state);
-    found.extend(tolerance::crowded_machine(app));
+pub(crate) fn check(monitor: &Monitor, state: &State) {
+    let now = monitor.node().cluster_now();
+    let mut found = members::find(monitor, state);
+    found.extend(tolerance::crowded_machine(monitor));
     found.extend(keys::find(state));
-    found.extend(saves::find(app, state));
+    found.extend(saves::find(monitor, state));
     if state.awaits_confirmation() {
         let message = "this cluster was restored from a backup, and refuses all logins until an admin has confirmed its accounts";
         found.push(Finding::of_cluster(ProblemCode::AccountsUnconfirmed, message).shown_to(Readers::All));
@@ -65,5 +85,5 @@ pub(crate) fn check(app: &AppState, state: &State) {
     }
     machines::merge(state, &mut found);
     // Directly after a start, cluster time is still that of the snapshot.
-    app.problems().update(found, Instant::now(), Time(wall_ms()));
+    monitor.problems.update(found, Instant::now(), Time(wall_ms()));
 }

@@ -24,8 +24,27 @@ use std::time::Duration;
 
 use regent_panics::contain;
 
+use crate::api::Api;
+use crate::relay::broker::StreamBroker;
+use crate::relay::clients::StreamClients;
+use crate::replica::Node;
+
 /// Time for a client to receive the reason why the node ends its stream.
 const REASON_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The parts of a node that streams use.
+#[derive(Clone)]
+pub(crate) struct Streams {
+    pub(crate) api: Api,
+    pub(crate) broker: StreamBroker,
+    pub(crate) clients: StreamClients,
+}
+
+impl Streams {
+    fn node(&self) -> &Node {
+        self.api.node()
+    }
+}
 
 /// Runs a stream in the background. If a client or a program causes a panic, only its stream ends. Otherwise it could stop
 /// one node after another.

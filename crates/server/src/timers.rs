@@ -23,10 +23,10 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::idle::IdleChecks;
-use crate::app::AppState;
 use crate::cluster::{ClusterError, ClusterHandle};
 use crate::ids;
 use crate::leader::service::LeaderService;
+use crate::relay::broker::StreamBroker;
 use crate::replica::View;
 
 /// Operations per pass. The next pass finds the remaining ones.
@@ -43,8 +43,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs until `stop` is cancelled. Proposes operations only while this node leads.
 pub(crate) async fn run(
-    app: AppState,
     cluster: ClusterHandle,
+    broker: StreamBroker,
     leader: Arc<LeaderService>,
     stop: CancellationToken,
 ) {
@@ -52,14 +52,13 @@ pub(crate) async fn run(
     let mut applied = cluster.node().applied();
     let mut attempts = RecentAttempts::default();
     let mut outages = Outages::default();
-    let mut idle_checks = IdleChecks::default();
+    let mut idle_checks = IdleChecks::new(cluster.clone(), broker);
     loop {
         applied.mark_unchanged();
         let own = leadership.borrow_and_update().own;
         let mut sleep = MAX_INTERVAL;
         if let Some(own) = own {
             let pass = reconcile(
-                &app,
                 &cluster,
                 &leader,
                 own,
@@ -93,7 +92,6 @@ struct Pass {
 
 /// Proposes everything that is due.
 async fn reconcile(
-    app: &AppState,
     cluster: &ClusterHandle,
     leader: &LeaderService,
     leadership: Leadership,
@@ -137,7 +135,7 @@ async fn reconcile(
     operations.extend(place_queued(&view, node.log_now(), attempts));
     operations.retain(|operation| attempts.record(operation));
     let needs_check = !operations.is_empty();
-    idle_checks.take_over(app, &mut operations);
+    idle_checks.take_over(&mut operations);
     let pause = if needs_check {
         MIN_INTERVAL
     } else {

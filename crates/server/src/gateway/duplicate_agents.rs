@@ -17,12 +17,12 @@ use regent_types::save::ConnectionKey;
 
 use crate::agents::connection_key::ConnectionKeys;
 use crate::agents::registry::ProbeResult;
-use crate::app::AppState;
+use crate::api::Api;
 
 /// Rejects the join of a copy or of a second process. `own` is the current epoch of the same socket, if it has joined before. `key`
 /// is the one in its `hello`.
 pub(super) async fn reject_duplicate(
-    app: &AppState,
+    api: &Api,
     operation: &Operation,
     own: Option<Epoch>,
     key: &ConnectionKey,
@@ -30,10 +30,10 @@ pub(super) async fn reject_duplicate(
     let Operation::AgentConnected(join) = operation else {
         return Ok(());
     };
-    let Some(agent) = app.node().view().state.agent(&join.agent).cloned() else {
+    let Some(agent) = api.node().view().state.agent(&join.agent).cloned() else {
         return Ok(());
     };
-    let checked = check(app, &agent, join, own, key).await;
+    let checked = check(api, &agent, join, own, key).await;
     if checked.is_err() {
         metrics::counter!("regent_agent_duplicates_rejected_total").increment(1);
     }
@@ -41,16 +41,16 @@ pub(super) async fn reject_duplicate(
 }
 
 async fn check(
-    app: &AppState,
+    api: &Api,
     agent: &Agent,
     join: &AgentConnected,
     own: Option<Epoch>,
     key: &ConnectionKey,
 ) -> Result<(), Rejection> {
     if join.is_refused_copy(agent) {
-        return Err(refuse_copy(app, join).await);
+        return Err(refuse_copy(api, join).await);
     }
-    let keys = ConnectionKeys::new(&app.options().signing_secret());
+    let keys = ConnectionKeys::new(&api.options().signing_secret());
     let conflicting = agent.connections.iter().filter(|(replica, other)| {
         // A connection that is newer than this socket needs no ping: applying the join will reject it.
         if other.epoch.0 > join.since.0 {
@@ -64,7 +64,7 @@ async fn check(
     });
     let conflicting: Vec<_> = conflicting.map(|(_, other)| other).collect();
     let probe = |other: &Connection| {
-        app.leader()
+        api.leader()
             .probe_agent(other.node, agent.id.clone(), other.epoch)
     };
     let probes: Vec<_> = conflicting.iter().copied().map(probe).collect();
@@ -80,7 +80,7 @@ async fn check(
             && result == ProbeResult::Answered
             && probe(other).await == ProbeResult::Answered
         {
-            return Err(refuse_copy(app, join).await);
+            return Err(refuse_copy(api, join).await);
         }
         // Must fit into a close frame, which holds 120 bytes of text.
         checked = Err(Rejection::WrongState(format!(
@@ -92,14 +92,14 @@ async fn check(
 }
 
 /// Records the attempt of a copy, and returns its answer.
-async fn refuse_copy(app: &AppState, join: &AgentConnected) -> Rejection {
+async fn refuse_copy(api: &Api, join: &AgentConnected) -> Rejection {
     let refusal = RefuseCopy {
         agent: join.agent.clone(),
         token: join.token.clone(),
         address: join.address.clone(),
         boots: join.boots.clone(),
     };
-    if let Err(error) = app.propose_own(Operation::RefuseCopy(refusal)).await {
+    if let Err(error) = api.propose_own(Operation::RefuseCopy(refusal)).await {
         tracing::warn!(%error, "failed to record a copy of the agent's machine; retrying at its next attempt");
     }
     Rejection::of_copy()

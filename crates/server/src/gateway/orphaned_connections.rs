@@ -8,13 +8,14 @@
 //! socket twice in a row. This is safe because an epoch identifies exactly one socket.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use regent_state::{Operation, State};
 use regent_types::{AgentId, Epoch, NodeId, ReplicaName};
 use tokio_util::sync::CancellationToken;
 
-use crate::app::AppState;
+use super::Gateway;
 
 /// Interval between two comparisons. A join must complete within one interval, or its connection is ended.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
@@ -24,16 +25,16 @@ const MAX_ENDED: usize = 256;
 type ConnectionKey = (AgentId, ReplicaName, Epoch);
 
 /// Runs until `stop` is cancelled.
-pub(crate) async fn run(app: AppState, stop: CancellationToken) {
+pub(crate) async fn run(gateway: Arc<Gateway>, stop: CancellationToken) {
     let mut previous = BTreeSet::new();
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(SWEEP_INTERVAL) => {}
         }
-        let view = app.node().view();
-        let here = |agent: &AgentId, epoch| app.registry().is_here(agent, epoch);
-        let found = without_socket(&view.state, app.id(), here);
+        let view = gateway.api.node().view();
+        let here = |agent: &AgentId, epoch| gateway.registry.is_here(agent, epoch);
+        let found = without_socket(&view.state, gateway.api.id(), here);
         for (agent, replica, epoch) in found.intersection(&previous).take(MAX_ENDED) {
             tracing::info!(%agent, %replica, %epoch, "connection has no socket; ending it");
             let operation = Operation::AgentDisconnected {
@@ -42,7 +43,7 @@ pub(crate) async fn run(app: AppState, stop: CancellationToken) {
                 epoch: *epoch,
                 reason: "its node no longer has the connection".to_owned(),
             };
-            if let Err(error) = app.propose_own(operation).await {
+            if let Err(error) = gateway.api.propose_own(operation).await {
                 tracing::debug!(%error, "failed to end a connection; retrying");
                 break;
             }
@@ -69,11 +70,12 @@ fn without_socket(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use regent_state::operation::{AgentConnected, InitCluster, RegisterAgent};
     use regent_state::record::{Capabilities, Capacity, WaiterLocation};
     use regent_state::{Caller, Leadership, Meta, Request};
     use regent_types::{ClusterId, CommandId, TokenId, UserName};
+
+    use super::*;
 
     fn apply(state: &mut State, operation: Operation) {
         let meta = Meta {

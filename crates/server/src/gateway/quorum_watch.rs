@@ -8,11 +8,12 @@
 //!
 //! A node that is out of service closes its connections too, because its state may be wrong.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::app::AppState;
+use super::Gateway;
 
 /// Confirmations attempted per quorum timeout, so that one or two may fail.
 const ATTEMPTS_PER_TIMEOUT: u32 = 5;
@@ -26,10 +27,10 @@ pub(super) fn quorum_timeout(stale_after: Duration) -> Duration {
 }
 
 /// Monitors the quorum while the node holds agents, until `stop` is cancelled.
-pub(crate) async fn run(app: AppState, stop: CancellationToken) {
-    let timeout = quorum_timeout(app.options().stale_after);
+pub(crate) async fn run(gateway: Arc<Gateway>, stop: CancellationToken) {
+    let timeout = quorum_timeout(gateway.api.options().stale_after);
     let interval = timeout / ATTEMPTS_PER_TIMEOUT;
-    let mut count = app.registry().count();
+    let mut count = gateway.registry.count();
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -38,28 +39,29 @@ pub(crate) async fn run(app: AppState, stop: CancellationToken) {
         // Nothing confirmed the quorum while the node held no agents, so older silence does not count.
         let watching_since = tokio::time::Instant::now();
         while *count.borrow() > 0 {
-            if let Some(reason) = app.node().out_of_service() {
+            if let Some(reason) = gateway.api.node().out_of_service() {
                 tracing::warn!(
                     agents = *count.borrow(),
                     reason,
                     "node is out of service; disconnecting agents"
                 );
-                app.registry()
+                gateway
+                    .registry
                     .close_all("this node is out of service; connect to another node");
-            } else if unconfirmed_for(&app, watching_since) > timeout {
+            } else if unconfirmed_for(&gateway, watching_since) > timeout {
                 tracing::warn!(
                     agents = *count.borrow(),
                     ?timeout,
                     "no quorum confirmation within the timeout; disconnecting agents"
                 );
-                let closed = app
-                    .registry()
+                let closed = gateway
+                    .registry
                     .close_all("this node has lost the quorum; connect to another node");
                 metrics::counter!("regent_agent_connections_drained_total").increment(closed);
             }
             let confirm = async {
-                if unconfirmed_for(&app, watching_since) > interval
-                    && let Err(error) = app.keepalives().confirm(interval * 2).await
+                if unconfirmed_for(&gateway, watching_since) > interval
+                    && let Err(error) = gateway.keepalives.confirm(interval * 2).await
                 {
                     tracing::debug!(%error, "failed to confirm the quorum; retrying");
                 }
@@ -74,8 +76,9 @@ pub(crate) async fn run(app: AppState, stop: CancellationToken) {
 }
 
 /// Returns the time since the last quorum confirmation, but at most since `watching_since`.
-fn unconfirmed_for(app: &AppState, watching_since: tokio::time::Instant) -> Duration {
-    app.keepalives()
+fn unconfirmed_for(gateway: &Gateway, watching_since: tokio::time::Instant) -> Duration {
+    gateway
+        .keepalives
         .since_confirmed()
         .map_or(watching_since.elapsed(), |since| {
             since.min(watching_since.elapsed())

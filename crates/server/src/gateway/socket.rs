@@ -27,10 +27,9 @@ use tracing::Span;
 use tracing::field::display;
 
 use super::connection::{Connection, ConnectionParams, Effect, JoinResult};
-use super::duplicate_agents;
 use super::report_queues::ReportSubject;
+use super::{Gateway, duplicate_agents};
 use crate::agents::registry::{ConnectionGuard, ProbeResult, StreamRequests, WakeReason};
-use crate::app::AppState;
 use crate::cluster::wall_now;
 use crate::leases::keepalive::KeepaliveError;
 use crate::leases::waiters::WaiterGuard;
@@ -71,7 +70,7 @@ enum Completion {
 
 /// Runs a connection until it closes, then proposes its disconnect.
 pub(super) async fn run(
-    app: AppState,
+    gateway: Arc<Gateway>,
     socket: WebSocket,
     params: ConnectionParams,
     guard: ConnectionGuard,
@@ -82,7 +81,7 @@ pub(super) async fn run(
     let writer = tokio::spawn(write(sink, queued, stream_requests));
     let mut driver = ConnectionDriver {
         connection: Connection::new(params.clone(), boot_ms()),
-        app: app.clone(),
+        gateway: gateway.clone(),
         params,
         queue: Some(queue),
         work: FuturesUnordered::new(),
@@ -111,7 +110,7 @@ pub(super) async fn run(
     let final_epoch = driver.final_epoch().await;
     if let Some(epoch) = final_epoch {
         release_after_grace(
-            &app,
+            &gateway,
             &agent,
             &replica,
             epoch,
@@ -134,10 +133,10 @@ pub(super) async fn run(
         reason,
     };
     // After the stale time the lease clock ends the connection anyway.
-    let timeout = app.options().stale_after;
+    let timeout = gateway.api.options().stale_after;
     let ((), decided) = tokio::join!(
         finish_closing,
-        propose_until(&app, node_request(&app, operation), timeout)
+        propose_until(&gateway, node_request(&gateway, operation), timeout)
     );
     if let Err(error) = decided {
         tracing::warn!(
@@ -150,7 +149,7 @@ pub(super) async fn run(
 
 struct ConnectionDriver {
     connection: Connection,
-    app: AppState,
+    gateway: Arc<Gateway>,
     params: ConnectionParams,
     /// `None` once no more frames are sent.
     queue: Option<mpsc::Sender<Message>>,
@@ -166,7 +165,7 @@ struct ConnectionDriver {
 
 impl ConnectionDriver {
     async fn serve(&mut self, stream: &mut SplitStream<WebSocket>, guard: &ConnectionGuard) {
-        let node = self.app.node().clone();
+        let node = self.gateway.api.node().clone();
         while self.run_effects(guard) {
             let timer = self
                 .connection
@@ -242,7 +241,7 @@ impl ConnectionDriver {
     }
 
     fn refresh(&mut self) {
-        let node = self.app.node();
+        let node = self.gateway.api.node();
         let view = node.view();
         self.connection
             .on_state(&view.state, boot_ms(), node.cluster_now(), wall_now());
@@ -264,7 +263,7 @@ impl ConnectionDriver {
     }
 
     fn run_effect(&mut self, effect: Effect, guard: &ConnectionGuard) -> bool {
-        let app = self.app.clone();
+        let gateway = self.gateway.clone();
         match effect {
             Effect::Send(text) => return self.enqueue(Message::Text(Utf8Bytes::from(text))),
             Effect::Ping => return self.enqueue(Message::Ping(Bytes::new())),
@@ -283,14 +282,20 @@ impl ConnectionDriver {
             Effect::Join(join) => {
                 let key = join.key.clone().unwrap_or_default();
                 let operation =
-                    join.operation(&self.params, app.waiters().location(), crate::ids::command_id());
+                    join.operation(&self.params, gateway.waiters.location(), crate::ids::command_id());
                 self.joining = true;
                 let current_epoch = self.connection.disconnect_epoch();
                 let work = async move {
                     Completion::Joined(
-                        match duplicate_agents::reject_duplicate(&app, &operation, current_epoch, &key).await
+                        match duplicate_agents::reject_duplicate(
+                            &gateway.api,
+                            &operation,
+                            current_epoch,
+                            &key,
+                        )
+                        .await
                         {
-                            Ok(()) => propose_join(&app, operation).await,
+                            Ok(()) => propose_join(&gateway, operation).await,
                             Err(rejection) => JoinResult::Rejected(rejection),
                         },
                     )
@@ -298,10 +303,10 @@ impl ConnectionDriver {
                 self.work.push(work.boxed());
             }
             Effect::Report { subject, operation } => {
-                let timeout = app.options().stale_after;
-                let span = traces::report(&app.node().view().state, &operation);
+                let timeout = gateway.api.options().stale_after;
+                let span = traces::report(&gateway.api.node().view().state, &operation);
                 let work = async move {
-                    let decided = propose_until(&app, node_request(&app, operation), timeout).await;
+                    let decided = propose_until(&gateway, node_request(&gateway, operation), timeout).await;
                     record_failure(&span, &decided);
                     Completion::Reported(subject, decided.map(|(_, applied)| applied))
                 };
@@ -319,9 +324,10 @@ impl ConnectionDriver {
                     epoch,
                     attempt,
                 };
-                let span = traces::dispatch(&app.node().view().state, &id, run, attempt);
+                let span = traces::dispatch(&gateway.api.node().view().state, &id, run, attempt);
                 let work = async move {
-                    let decided = propose_until(&app, node_request(&app, operation), PROPOSAL_TIMEOUT).await;
+                    let decided =
+                        propose_until(&gateway, node_request(&gateway, operation), PROPOSAL_TIMEOUT).await;
                     record_failure(&span, &decided);
                     Completion::Dispatched((id, run, attempt, epoch), decided)
                 };
@@ -329,7 +335,7 @@ impl ConnectionDriver {
             }
             Effect::Renew { name, token, seq } => {
                 let work = async move {
-                    let result = app.keepalives().renew(name.clone(), token).await;
+                    let result = gateway.keepalives.renew(name.clone(), token).await;
                     Completion::Renewed(name, token, seq, result)
                 };
                 self.work.push(work.boxed());
@@ -353,7 +359,7 @@ impl ConnectionDriver {
             } => {
                 let operation = Operation::ReleaseLease { name, token };
                 let request = if is_own {
-                    node_request(&app, operation)
+                    node_request(&gateway, operation)
                 } else {
                     agent_request(&self.params.token, operation)
                 };
@@ -363,7 +369,7 @@ impl ConnectionDriver {
                     return true;
                 };
                 tokio::spawn(async move {
-                    if let Err(error) = propose_until(&app, request, PROPOSAL_TIMEOUT).await {
+                    if let Err(error) = propose_until(&gateway, request, PROPOSAL_TIMEOUT).await {
                         tracing::debug!(error, "failed to release lease; it will expire after its TTL");
                     }
                     drop(permit);
@@ -381,8 +387,8 @@ impl ConnectionDriver {
         resume: Option<FencingToken>,
         epoch: Option<Epoch>,
     ) {
-        let app = self.app.clone();
-        let ttls = app.options().ttls();
+        let gateway = self.gateway.clone();
+        let ttls = gateway.api.options().ttls();
         let rejection = if !ttls.contains(&ttl_ms) {
             Some(Rejection::Invalid {
                 field: "ttlMs".to_owned(),
@@ -390,7 +396,7 @@ impl ConnectionDriver {
             })
         } else if self.waiters.contains_key(&name) {
             None
-        } else if let Some(waiter) = app.waiters().register(name.clone(), candidate.clone()) {
+        } else if let Some(waiter) = gateway.waiters.register(name.clone(), candidate.clone()) {
             self.waiters.insert(name.clone(), waiter);
             None
         } else {
@@ -411,21 +417,22 @@ impl ConnectionDriver {
             candidate,
             holder,
             ttl_ms,
-            at: app.waiters().location(),
+            at: gateway.waiters.location(),
             connection: epoch.map(|epoch| (self.connection.replica().clone(), epoch)),
             resume,
         });
         let request = match epoch {
-            Some(_) => node_request(&app, operation),
+            Some(_) => node_request(&gateway, operation),
             None => agent_request(&self.params.token, operation),
         };
-        let work =
-            async move { Completion::Campaigned(name, propose_until(&app, request, PROPOSAL_TIMEOUT).await) };
+        let work = async move {
+            Completion::Campaigned(name, propose_until(&gateway, request, PROPOSAL_TIMEOUT).await)
+        };
         self.work.push(work.boxed());
     }
 
     async fn on_completion(&mut self, completion: Completion, guard: &ConnectionGuard) {
-        let node = self.app.node();
+        let node = self.gateway.api.node();
         let now = boot_ms();
         let wall = wall_now();
         match completion {
@@ -521,8 +528,8 @@ async fn sleep_until(at: Option<Instant>) {
     }
 }
 
-async fn propose_join(app: &AppState, operation: Operation) -> JoinResult {
-    match propose_until(app, node_request(app, operation), JOIN_TIMEOUT).await {
+async fn propose_join(gateway: &Gateway, operation: Operation) -> JoinResult {
+    match propose_until(gateway, node_request(gateway, operation), JOIN_TIMEOUT).await {
         Ok((_, Ok(Outcome::Connected { epoch, token }))) => JoinResult::Accepted { epoch, token },
         Ok((_, Ok(other))) => JoinResult::Unavailable(format!("unexpected outcome of the join: {other:?}")),
         Ok((_, Err(rejection))) => JoinResult::Rejected(rejection),
@@ -533,7 +540,7 @@ async fn propose_join(app: &AppState, operation: Operation) -> JoinResult {
 /// Releases leases after their grace periods, for holders that requested it. A replica that has reconnected by
 /// then, to any node, keeps its leases.
 fn release_after_grace(
-    app: &AppState,
+    gateway: &Arc<Gateway>,
     agent: &AgentId,
     replica: &ReplicaName,
     epoch: Epoch,
@@ -553,11 +560,11 @@ fn release_after_grace(
             replica: replica.clone(),
             epoch,
         };
-        let request = node_request(app, operation);
-        let app = app.clone();
+        let request = node_request(gateway, operation);
+        let gateway = gateway.clone();
         tokio::spawn(async move {
             tokio::time::sleep(grace).await;
-            if let Err(error) = propose_until(&app, request, PROPOSAL_TIMEOUT).await {
+            if let Err(error) = propose_until(&gateway, request, PROPOSAL_TIMEOUT).await {
                 tracing::debug!(
                     error,
                     "failed to release lease after its grace period; it will expire after its TTL"
@@ -568,9 +575,9 @@ fn release_after_grace(
     }
 }
 
-fn node_request(app: &AppState, operation: Operation) -> Request {
+fn node_request(gateway: &Gateway, operation: Operation) -> Request {
     Request {
-        caller: Caller::Node(app.id()),
+        caller: Caller::Node(gateway.api.id()),
         idempotency: None,
         operation,
     }
@@ -587,8 +594,8 @@ fn agent_request(token: &TokenId, operation: Operation) -> Request {
 /// Proposes a request until it is decided. Repeating is safe: a report or dispatch that was already applied
 /// changes nothing, a repeated campaign keeps its place in the queue, and a repeated join is rejected, so that
 /// the agent reconnects.
-async fn propose_until(app: &AppState, request: Request, timeout: Duration) -> ProposalResult {
-    match app.cluster().propose_until(&request, timeout).await {
+async fn propose_until(gateway: &Gateway, request: Request, timeout: Duration) -> ProposalResult {
+    match gateway.api.cluster().propose_until(&request, timeout).await {
         Ok(proposed) => Ok((proposed.revision, proposed.applied)),
         Err(error) => Err(error.to_string()),
     }

@@ -14,9 +14,8 @@ use futures::future::join_all;
 use regent_state::operation::CreateToken;
 use regent_state::record::{self, Scheduling, Subject};
 use regent_state::{Caller, Operation, Permission, Request as Proposal};
-use regent_types::agent as api;
 use regent_types::auth::ApiToken;
-use regent_types::{AgentId, Cpu, Memory, Time};
+use regent_types::{AgentId, Cpu, Memory, Time, agent as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -26,8 +25,7 @@ use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::paging::{Keys, PageQuery};
 use crate::api::query::{Name, NoQuery, Query, Read};
-use crate::api::{registration, response, validate};
-use crate::app::AppState;
+use crate::api::{Api, registration, response, validate};
 use crate::auth::caller::AuthenticatedCaller;
 use crate::ids;
 use crate::request::{Committed, ReadRequest, ReadView, WriteRequest};
@@ -246,7 +244,7 @@ async fn schedule(
 pub(super) async fn token(
     Name(id): Name<AgentId>,
     Query(NoQuery {}): Query<NoQuery>,
-    State(app): State<AppState>,
+    State(api): State<Api>,
     request: Request<Body>,
 ) -> Result<Response> {
     let (secret, hash) = ids::secret();
@@ -266,9 +264,9 @@ pub(super) async fn token(
         Some(matches!(token.subject, Subject::Join(_)))
     };
     // If this node does not know the token, it may have been created through another node.
-    let uses_join_token = match is_join_token(&app.node().view().state) {
+    let uses_join_token = match is_join_token(&api.node().view().state) {
         Some(uses_join_token) => uses_join_token,
-        None => is_join_token(&app.read().await?.state) == Some(true),
+        None => is_join_token(&api.read().await?.state) == Some(true),
     };
     if uses_join_token {
         let operation = Operation::EnrolAgent {
@@ -276,17 +274,17 @@ pub(super) async fn token(
             token: operation,
         };
         let proposal = Proposal {
-            caller: Caller::Node(app.id()),
+            caller: Caller::Node(api.id()),
             idempotency: None,
             operation,
         };
-        let done = Committed::from_proposal(app.propose(proposal).await?);
+        let done = Committed::from_proposal(api.propose(proposal).await?);
         let done = done.map_err(|(rejection, revision)| ApiError::from(rejection).at(revision))?;
-        return super::tokens::created_reply(&app, &done, secret);
+        return super::tokens::created_reply(&api, &done, secret);
     }
-    let request = WriteRequest::from_request(request, &app).await?;
+    let request = WriteRequest::from_request(request, &api).await?;
     let done = request.propose(Operation::CreateToken(operation)).await?;
-    super::tokens::created_reply(&request.app, &done, secret)
+    super::tokens::created_reply(&request.api, &done, secret)
 }
 
 /// Converts agents, and adds their heartbeats and disks, which are not replicated. Omits those if their node does not answer.
@@ -312,7 +310,7 @@ async fn live_views(
                 .push((agent.agent_id.clone(), epoch));
         }
     }
-    let client = request.app().leader();
+    let client = request.api.leader();
     let disks = connections
         .into_iter()
         .map(|(node, agents)| client.agent_disks(node, agents));
@@ -332,7 +330,7 @@ async fn live_views(
 
 fn agent_reply(request: &WriteRequest, done: &Committed) -> Result<Response> {
     let agent = done.record::<record::Agent>()?;
-    let latest = request.app.node().view();
+    let latest = request.api.node().view();
     let body = view_for(&request.caller, agent, &latest.state);
     Ok(response::record(
         done.status(),

@@ -72,15 +72,15 @@ pub(super) async fn recovery_key(
         .await?
         .authorize(Permission::ReadRecoveryKey)?;
     // Clients repeat this answer, so a script can ask directly after the first start.
-    let app = request.app();
-    let gets_key = app.home_store().is_some() || app.options().keyring().is_some();
-    if gets_key && app.node().view().state.recovery_key().is_none() {
+    let api = &request.api;
+    let gets_key = api.options().home_store.is_some() || api.options().keyring().is_some();
+    if gets_key && api.node().view().state.recovery_key().is_none() {
         return Err(crate::api::error::not_serving(
             "the recovery key is being created; try again",
         ));
     }
     request.audit(AuditedRequest::RecoveryKey).await?;
-    let view = request.app().read().await?;
+    let view = request.api.read().await?;
     let key = view
         .state
         .recovery_key()

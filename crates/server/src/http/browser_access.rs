@@ -14,8 +14,7 @@ use reqwest::Url;
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::WriteProblems;
 use crate::api::query::{NoQuery, Query, Read};
-use crate::api::response;
-use crate::app::AppState;
+use crate::api::{Api, response};
 use crate::browser_access::{BrowserNames, expiry_of, needs_order};
 use crate::cluster::wall_now;
 use crate::request::{ReadRequest, WriteRequest};
@@ -51,7 +50,7 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
     responses((status = 204, description = "The settings are stored"), WriteProblems))]
 pub(super) async fn put(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
     request.authorize(Permission::ManageCluster)?;
-    let settings = parse(&request.app, request.json()?)?;
+    let settings = parse(&request.api, request.json()?)?;
     let done = request
         .propose(Operation::SetBrowserAccess(Some(settings)))
         .await?;
@@ -69,7 +68,7 @@ pub(super) async fn delete(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
     ))
 }
 
-fn parse(app: &AppState, body: api::SetBrowserAccess) -> Result<BrowserSettings> {
+fn parse(api: &Api, body: api::SetBrowserAccess) -> Result<BrowserSettings> {
     let invalid = |detail: String| ApiError::new(Code::InvalidRequest, detail);
     if serde_json::json!(body).to_string().len() > MAX_SETTINGS_BYTES {
         return Err(invalid(format!(
@@ -88,7 +87,7 @@ fn parse(app: &AppState, body: api::SetBrowserAccess) -> Result<BrowserSettings>
             ));
         }
     };
-    if source != CertificateSource::External && app.options().tls.is_none() {
+    if source != CertificateSource::External && api.options().tls.is_none() {
         return Err(ApiError::field(
             "source",
             "must be `external`, because the nodes run without TLS",
@@ -103,7 +102,7 @@ fn parse(app: &AppState, body: api::SetBrowserAccess) -> Result<BrowserSettings>
     let names = BrowserNames::of(&settings).map_err(invalid)?;
     settings.console_url = names.origin();
     // Requests to such a node would go to a session, so that not even this setting could be changed back.
-    for member in app.node().status().members {
+    for member in api.node().status().members {
         if Url::parse(&member.http).is_ok_and(|url| names.sessions.contains(url.authority())) {
             let message = format!(
                 "contains the name of a node, {}; give sessions a domain of their own",

@@ -3,8 +3,10 @@
 //! Reading works without a quorum, because it is needed most when the quorum is lost. It returns this node's
 //! view of the cluster.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::Permission;
@@ -19,13 +21,12 @@ use crate::api::error::{ApiError, Result};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::query::{Consistency, Name, NoQuery, Query, Read};
 use crate::api::response;
-use crate::app::AppState;
 use crate::cluster::REQUEST_DEADLINE;
 use crate::leader::client::LeaderChangeError;
 use crate::problems::Readers;
 use crate::replica::View;
 use crate::request::{ReadRequest, WriteRequest};
-use crate::status::{self, tolerance};
+use crate::status::{self, Monitor, tolerance};
 
 /// Time that this node waits to learn the new leader after a successful transfer.
 const NEW_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,7 +39,11 @@ const NEW_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 #[utoipa::path(get, path = "/api/v1/cluster", tag = "cluster", operation_id = "getCluster",
     params(Read),
     responses((status = 200, description = "The cluster as this node sees it", body = Cluster), ReadProblems))]
-pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {
+pub(super) async fn get(
+    State(monitor): State<Arc<Monitor>>,
+    request: ReadRequest,
+    Query(read): Query<Read>,
+) -> Result<Response> {
     // Membership and reachability are local knowledge of this node, which a quorum could not improve.
     let snapshot = request
         .view(Read {
@@ -50,9 +55,9 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
     let is_operator = snapshot.may(Permission::ListSessions(None));
     // The checks read all agents and homes, so users get the result of the last ones.
     if is_operator {
-        status::check(request.app(), state);
+        status::check(&monitor, state);
     }
-    let problems = request.app().problems().list(|readers| match readers {
+    let problems = monitor.problems.list(|readers| match readers {
         Readers::All => true,
         Readers::Operators => is_operator,
         Readers::OfSession(name) => state
@@ -62,7 +67,7 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
             .home(id)
             .is_some_and(|home| snapshot.may(Permission::ExportHome(home))),
     });
-    let body = describe(request.app(), &snapshot.view, problems);
+    let body = describe(&monitor, &snapshot.view, problems);
     Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
 }
 
@@ -73,12 +78,16 @@ pub(super) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
 #[utoipa::path(post, path = "/api/v1/cluster/transfer", tag = "cluster", operation_id = "transferLeadership",
     request_body = Transfer,
     responses((status = 200, description = "The cluster with its new leader", body = Cluster), WriteProblems))]
-pub(super) async fn transfer(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
+pub(super) async fn transfer(
+    State(monitor): State<Arc<Monitor>>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
     let Transfer { to } = request.json_or_default()?;
-    let app = &request.app;
-    let node = app.node();
+    let api = &request.api;
+    let node = api.node();
     // No log entry decides this operation, so the permission is checked against a linearizable state.
-    let view = app.read().await?;
+    let view = api.read().await?;
     let caller = request.caller.revalidate(&view.state, node.cluster_now())?;
     caller.authorize(&view.state, Permission::TransferLeadership)?;
     let status = node.status();
@@ -90,7 +99,7 @@ pub(super) async fn transfer(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
     let leader = status.leader.ok_or(LeaderChangeError::Unreachable)?;
     if to != Some(leader) {
         request.audit(AuditedRequest::Transfer(to)).await?;
-        app.leader()
+        api.leader()
             .transfer(leader, to, Instant::now() + REQUEST_DEADLINE)
             .await
             .map_err(|error| ApiError::from(error).at(view.revision))?;
@@ -102,7 +111,7 @@ pub(super) async fn transfer(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
     Ok(response::json(
         StatusCode::OK,
         view.revision,
-        &cluster_status(app, &view),
+        &cluster_status(&monitor, &view),
     ))
 }
 
@@ -112,13 +121,17 @@ pub(super) async fn transfer(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
 /// nothing if the cluster does not wait. Requires the role admin.
 #[utoipa::path(post, path = "/api/v1/cluster/unfreeze", tag = "cluster", operation_id = "unfreezeCluster",
     responses((status = 200, description = "The cluster", body = Cluster), WriteProblems))]
-pub(super) async fn unfreeze(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
+pub(super) async fn unfreeze(
+    State(monitor): State<Arc<Monitor>>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
     let done = request.propose(regent_state::Operation::Unfreeze).await?;
-    let app = &request.app;
+    let api = &request.api;
     Ok(response::json(
         StatusCode::OK,
         done.revision,
-        &cluster_status(app, &app.read().await?),
+        &cluster_status(&monitor, &api.read().await?),
     ))
 }
 
@@ -129,12 +142,13 @@ pub(super) async fn unfreeze(Query(NoQuery {}): Query<NoQuery>, request: WriteRe
 #[utoipa::path(post, path = "/api/v1/cluster/confirm-accounts", tag = "cluster", operation_id = "confirmAccounts",
     responses((status = 200, description = "The cluster", body = Cluster), WriteProblems))]
 pub(super) async fn confirm_accounts(
+    State(monitor): State<Arc<Monitor>>,
     Query(NoQuery {}): Query<NoQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(regent_state::Operation::ConfirmAccounts).await?;
-    let app = &request.app;
-    let cluster = cluster_status(app, &app.read().await?);
+    let api = &request.api;
+    let cluster = cluster_status(&monitor, &api.read().await?);
     Ok(response::json(StatusCode::OK, done.revision, &cluster))
 }
 
@@ -146,30 +160,31 @@ pub(super) async fn confirm_accounts(
     params(("id" = StoreId, Path, description = "Id of the store, from `awaitedStores` of the cluster")),
     responses((status = 200, description = "The cluster", body = Cluster), WriteProblems))]
 pub(super) async fn give_up_store(
+    State(monitor): State<Arc<Monitor>>,
     Name(id): Name<StoreId>,
     Query(NoQuery {}): Query<NoQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(regent_state::Operation::GiveUpStore(id)).await?;
-    let status = cluster_status(&request.app, &request.app.read().await?);
+    let status = cluster_status(&monitor, &request.api.read().await?);
     Ok(response::json(StatusCode::OK, done.revision, &status))
 }
 
 /// Returns this node's view of the cluster after a change by an operator.
-pub(super) fn cluster_status(app: &AppState, view: &View) -> Cluster {
-    status::check(app, &view.state);
-    let problems = app.problems().list(|readers| match readers {
+pub(super) fn cluster_status(monitor: &Monitor, view: &View) -> Cluster {
+    status::check(monitor, &view.state);
+    let problems = monitor.problems.list(|readers| match readers {
         Readers::All | Readers::Operators | Readers::OfSession(_) => true,
         // Only admins may read the homes of deleted users.
         Readers::OfHome(id) => view.state.home(id).is_some_and(|home| home.user_id.is_some()),
     });
-    describe(app, view, problems)
+    describe(monitor, view, problems)
 }
 
-fn describe(app: &AppState, view: &View, problems: Vec<ClusterProblem>) -> Cluster {
-    let status = app.node().status();
-    let node_info = |id| app.node_info().of(id);
-    let frozen_until = view.state.leases_frozen(app.node().cluster_now()).map(Time);
+fn describe(monitor: &Monitor, view: &View, problems: Vec<ClusterProblem>) -> Cluster {
+    let status = monitor.node().status();
+    let node_info = |id| monitor.node_info.of(id);
+    let frozen_until = view.state.leases_frozen(monitor.node().cluster_now()).map(Time);
     Cluster {
         cluster_id: status.cluster_id,
         former_cluster_ids: view.state.former_clusters().to_vec(),
@@ -179,8 +194,8 @@ fn describe(app: &AppState, view: &View, problems: Vec<ClusterProblem>) -> Clust
         term: status.term,
         feature_level: view.state.feature_level(),
         problems,
-        failure_tolerance: tolerance::failure_tolerance(app, &view.state),
-        excepted_homes: tolerance::excepted_homes(app, &view.state),
+        failure_tolerance: tolerance::failure_tolerance(monitor, &view.state),
+        excepted_homes: tolerance::excepted_homes(monitor, &view.state),
         unsaved_homes: tolerance::unsaved_homes(&view.state),
         awaited_stores: view.state.awaited_stores().map(|(id, _)| id.clone()).collect(),
         home_stores: view.state.stores().map(|(node, _)| node).collect(),

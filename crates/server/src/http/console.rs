@@ -18,9 +18,9 @@ use axum::routing::{any, get};
 use regent_types::Code;
 
 pub(super) use self::cors::{allow_other_members, is_member};
-use crate::api::error::no_route;
-use crate::api::error::{ApiError, Result};
-use crate::app::AppState;
+use super::handles::Handles;
+use crate::api::Api;
+use crate::api::error::{ApiError, Result, no_route};
 
 /// Path of the console.
 const BASE: &str = "/console/";
@@ -30,7 +30,7 @@ const PAGE: &str = "index.html";
 const HASHED: &str = "assets/";
 
 /// Returns the routes of the console. They are not part of the API, so the OpenAPI document does not contain them.
-pub(super) fn routes() -> Router<AppState> {
+pub(super) fn routes() -> Router<Handles> {
     Router::new()
         .route("/", any(root))
         .route("/console", get(|| async { Redirect::permanent(BASE) }))
@@ -49,8 +49,8 @@ async fn root(request: Request) -> Response {
     }
 }
 
-async fn file(State(app): State<AppState>, request: Request) -> Result<Response> {
-    let files = app.options().console;
+async fn file(State(api): State<Api>, request: Request) -> Result<Response> {
+    let files = api.options().console;
     let requested = request.uri().path().strip_prefix(BASE).unwrap_or_default();
     let find = |path: &str| files.iter().find(|(name, _)| *name == path);
     let found = find(requested).or_else(|| (!requested.starts_with(HASHED)).then(|| find(PAGE))?);
@@ -69,7 +69,7 @@ async fn file(State(app): State<AppState>, request: Request) -> Result<Response>
     } else {
         body(content, request.headers())?
     };
-    let members = app.node().status().members;
+    let members = api.node().status().members;
     let headers = response.headers_mut();
     let mut set = |name, value| headers.insert(name, value);
     set(header::CONTENT_TYPE, HeaderValue::from_static(content_type(path)));

@@ -6,9 +6,8 @@ use std::sync::Arc;
 use regent_state::Permission;
 use regent_state::record::{self, SecretReferences, Template};
 use regent_types::image::ImageReference;
-use regent_types::session as api;
 use regent_types::template::{Manifest, ManifestEnv, ManifestSpec};
-use regent_types::{Revision, SessionName, TemplateName};
+use regent_types::{Revision, SessionName, TemplateName, session as api};
 
 use super::templates::{check_count, check_image, check_text, find_usable, parameters, stored, variables};
 use crate::api::error::{ApiError, Result};
@@ -131,7 +130,7 @@ impl Customization {
         if is_plain
             && !is_retry
             && !request
-                .app
+                .api
                 .node()
                 .view()
                 .state
@@ -220,7 +219,7 @@ fn check_choice(request: &WriteRequest, spec: &ManifestSpec, image: &str) -> std
             spec.allowed_images.join(", ")
         ));
     }
-    let view = request.app.node().view();
+    let view = request.api.node().view();
     let caller = &request.caller;
     if caller.may(&view.state, Permission::ChangeTemplate) {
         return Ok(());
@@ -275,9 +274,9 @@ fn check_name(name: &SessionName) -> Result<()> {
 
 /// Returns a template from the state of this node, or from the latest state.
 async fn template(request: &WriteRequest, name: &TemplateName, latest: bool) -> Result<Arc<Template>> {
-    let mut view = request.app.node().view();
+    let mut view = request.api.node().view();
     if latest || find_usable(&view.state, &request.caller, name).is_err() {
-        view = request.app.read().await?;
+        view = request.api.read().await?;
     }
     find_usable(&view.state, &request.caller, name).cloned()
 }

@@ -21,7 +21,7 @@ const RETRY_AFTER: u64 = 5;
 
 /// Open streams of this node, per user or agent.
 #[derive(Debug)]
-pub(super) struct Streams {
+pub(super) struct StreamLimiter {
     /// Name of the kind in errors, such as `event streams`.
     kind: &'static str,
     limit_each: usize,
@@ -31,11 +31,11 @@ pub(super) struct Streams {
 /// Permit for one stream, released on drop.
 #[derive(Debug)]
 pub(super) struct Permit<'a> {
-    streams: &'a Streams,
+    streams: &'a StreamLimiter,
     principal: Principal,
 }
 
-impl Streams {
+impl StreamLimiter {
     pub(super) const fn new(kind: &'static str) -> Self {
         Self {
             kind,
@@ -94,10 +94,9 @@ impl Drop for Permit<'_> {
 
 #[cfg(test)]
 mod tests {
-    use regent_types::{TokenId, UserName};
-
     use regent_state::Identity;
     use regent_state::record::Role;
+    use regent_types::{TokenId, UserName};
 
     use super::*;
 
@@ -112,7 +111,7 @@ mod tests {
     /// One user could open all streams of a node and lock out administrators.
     #[test]
     fn users_cannot_exhaust_all_streams() {
-        let streams = Streams::new("event streams");
+        let streams = StreamLimiter::new("event streams");
         let mut open = Vec::new();
         for n in 0.. {
             let user = caller(&format!("user-{n}"), Role::User);

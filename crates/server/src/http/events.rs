@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use axum::extract;
 use axum::http::HeaderMap;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
@@ -19,17 +20,17 @@ use serde::Deserialize;
 use tokio::sync::mpsc;
 use utoipa::IntoParams;
 
-use super::event_limits::{Permit, Streams};
+use super::event_limits::{Permit, StreamLimiter};
 use super::event_view as view;
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::EventProblems;
 use crate::api::query::{Consistency, Name, Query, Read};
-use crate::api::response;
-use crate::app::AppState;
+use crate::api::{Api, response};
 use crate::auth::caller::AuthenticatedCaller;
+use crate::relay::clients::StreamClients;
 use crate::request::ReadRequest;
 
-static STREAMS: Streams = Streams::new("event streams");
+static STREAMS: StreamLimiter = StreamLimiter::new("event streams");
 /// Events per batch, and events buffered for a slow client.
 const BATCH: usize = 64;
 /// Timeout after which a stalled client is disconnected.
@@ -71,6 +72,7 @@ pub(super) struct WatchEvents {
     responses((status = 200, description = "Server-sent events; each `data` field is an Event",
         body = regent_types::event::Event, content_type = "text/event-stream"), EventProblems))]
 pub(super) async fn watch(
+    extract::State(clients): extract::State<StreamClients>,
     request: ReadRequest,
     headers: HeaderMap,
     Query(query): Query<WatchEvents>,
@@ -84,7 +86,7 @@ pub(super) async fn watch(
         consistency: query.consistency,
         min_index: query.min_index,
     };
-    stream_after(request, after, read, Selection::Kinds(kinds)).await
+    stream_after(clients, request, after, read, Selection::Kinds(kinds)).await
 }
 
 /// Watch a lease
@@ -98,13 +100,14 @@ pub(super) async fn watch(
     responses((status = 200, description = "Server-sent events; each `data` field is an Event",
         body = regent_types::event::Event, content_type = "text/event-stream"), EventProblems))]
 pub(super) async fn watch_lease(
+    extract::State(clients): extract::State<StreamClients>,
     request: ReadRequest,
     Name(name): Name<LeaseName>,
     headers: HeaderMap,
     Query(read): Query<Read>,
 ) -> Result<Response> {
     let after = last_event_id(&headers).map(|id| ("Last-Event-ID", id));
-    stream_after(request, after, read, Selection::Lease(name)).await
+    stream_after(clients, request, after, read, Selection::Lease(name)).await
 }
 
 pub(super) fn last_event_id(headers: &HeaderMap) -> Option<&str> {
@@ -115,6 +118,7 @@ pub(super) fn last_event_id(headers: &HeaderMap) -> Option<&str> {
 /// Streams events after the id in `after`, or only new events. `after` contains the name of the request field
 /// for error messages.
 async fn stream_after(
+    clients: StreamClients,
     request: ReadRequest,
     after: Option<(&str, &str)>,
     read: Read,
@@ -159,7 +163,8 @@ async fn stream_after(
     };
     let revision = snapshot.revision();
     let watcher = Watcher {
-        app: request.app().clone(),
+        api: request.api.clone(),
+        clients,
         caller: snapshot.caller,
         selection,
         position,
@@ -235,7 +240,8 @@ impl Selection {
 }
 
 struct Watcher {
-    app: AppState,
+    api: Api,
+    clients: StreamClients,
     caller: AuthenticatedCaller,
     selection: Selection,
     /// Last event that was processed.
@@ -266,10 +272,10 @@ impl Watcher {
     }
 
     async fn feed(&mut self) {
-        let mut applied = self.app.node().applied();
+        let mut applied = self.api.node().applied();
         loop {
             applied.borrow_and_update();
-            if self.app.node().out_of_service().is_some() {
+            if self.api.node().out_of_service().is_some() {
                 return; // the client can resume on another node
             }
             match self.batch() {
@@ -286,8 +292,8 @@ impl Watcher {
                 }
                 Batch::Waiting => tokio::select! {
                     changed = applied.changed() => if changed.is_err() { return },
-                    () = tokio::time::sleep(TOKEN_CHECK_INTERVAL) => if self.app.stream_clients().is_cut_off() { return },
-                    () = self.app.stopping().cancelled() => return,
+                    () = tokio::time::sleep(TOKEN_CHECK_INTERVAL) => if self.clients.is_cut_off() { return },
+                    () = self.api.stopping().cancelled() => return,
                     () = self.sender.closed() => return,
                 },
                 Batch::Pruned => {
@@ -306,7 +312,7 @@ impl Watcher {
     /// Reads the next events. They are serialized immediately, so that a slow client does not keep an old state
     /// in memory.
     fn batch(&mut self) -> Batch {
-        let node = self.app.node();
+        let node = self.api.node();
         let view = node.view();
         let Ok(caller) = self.caller.revalidate(&view.state, node.cluster_now()) else {
             return Batch::Unauthorized;

@@ -1,5 +1,7 @@
 //! Serves health checks and the version, outside `/api/v1`.
 
+use std::sync::Arc;
+
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -9,8 +11,8 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::api::response::json_without_revision;
-use crate::app::AppState;
 use crate::leader::node_info;
+use crate::status::Monitor;
 
 /// Readiness of this node.
 #[derive(Debug, Serialize, ToSchema)]
@@ -60,8 +62,8 @@ pub(super) async fn livez() -> &'static str {
     security(()),
     responses((status = 200, description = "The node is ready", body = Readiness),
         (status = 503, description = "The node is not ready", body = Readiness)))]
-pub(super) async fn readyz(State(app): State<AppState>) -> Response {
-    let (code, status, reasons) = match app.readiness().prove().await {
+pub(super) async fn readyz(State(monitor): State<Arc<Monitor>>) -> Response {
+    let (code, status, reasons) = match monitor.readiness.prove().await {
         Ok(()) => (StatusCode::OK, "ready", Vec::new()),
         Err(reasons) => (StatusCode::SERVICE_UNAVAILABLE, "not_ready", reasons),
     };
@@ -75,9 +77,9 @@ pub(super) async fn readyz(State(app): State<AppState>) -> Response {
     security(()),
     responses((status = 200, description = "The node serves requests", body = Health),
         (status = 503, description = "The node does not serve requests", body = Health)))]
-pub(super) async fn health(State(app): State<AppState>) -> Response {
-    let mut reasons = app.readiness().prove().await.err().unwrap_or_default();
-    let cluster = app.node().status();
+pub(super) async fn health(State(monitor): State<Arc<Monitor>>) -> Response {
+    let mut reasons = monitor.readiness.prove().await.err().unwrap_or_default();
+    let cluster = monitor.node().status();
     let is_ready = reasons.is_empty();
     let reachable = cluster
         .members
@@ -93,8 +95,8 @@ pub(super) async fn health(State(app): State<AppState>) -> Response {
     }
     reasons.extend(cluster.alarms.iter().map(ToString::to_string));
     // This needs no token, so it has only the codes.
-    let errors = app
-        .problems()
+    let errors = monitor
+        .problems
         .list(|_| true)
         .into_iter()
         .filter(|problem| problem.severity == Severity::Error);
@@ -128,12 +130,12 @@ pub(super) async fn health(State(app): State<AppState>) -> Response {
 #[utoipa::path(get, path = "/version", tag = "health", operation_id = "getVersion",
     security(()),
     responses((status = 200, description = "The version", body = Version)))]
-pub(super) async fn version(State(app): State<AppState>) -> Response {
+pub(super) async fn version(State(monitor): State<Arc<Monitor>>) -> Response {
     let version = Version {
         version: node_info::version(),
         protocol: regent_types::frame::PROTOCOL,
         feature_level: supported_level(),
-        cluster_id: app.node().cluster_id(),
+        cluster_id: monitor.node().cluster_id(),
     };
     json_without_revision(StatusCode::OK, &version)
 }

@@ -1,5 +1,6 @@
 //! Serves `/cluster/history`: metrics of the last hour.
 
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::Permission;
@@ -17,14 +18,18 @@ use crate::request::ReadRequest;
 /// current values. Requires the role operator.
 #[utoipa::path(get, path = "/api/v1/cluster/history", tag = "cluster", operation_id = "getMetricHistory",
     responses((status = 200, description = "The samples", body = MetricHistory), ReadProblems))]
-pub(super) async fn get(request: ReadRequest, Query(NoQuery {}): Query<NoQuery>) -> Result<Response> {
+pub(super) async fn get(
+    State(history): State<crate::history::MetricHistory>,
+    request: ReadRequest,
+    Query(NoQuery {}): Query<NoQuery>,
+) -> Result<Response> {
     let read = Read {
         consistency: Consistency::Stale,
         min_index: None,
     };
     let snapshot = request.view(read).await?;
     snapshot.authorize(Permission::ReadMetricHistory)?;
-    let samples = request.app().history().samples();
+    let samples = history.samples();
     Ok(response::json(
         StatusCode::OK,
         snapshot.revision(),

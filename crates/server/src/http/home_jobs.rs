@@ -4,6 +4,7 @@
 //! so an idle home costs no entry.
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Request, State};
@@ -12,7 +13,6 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use regent_state::limits::cut;
 use regent_state::operation::{self, MirrorResult, ReportJob, ReportMirror};
-use regent_state::record::Repository;
 use regent_state::{Caller, Draft, Leadership, Meta, Operation, Outcome};
 use regent_types::id::FileName;
 use regent_types::save::{HomeJob, HomeWorkList, JobReport, JobRequest, JobResult, POLL_SECONDS};
@@ -21,22 +21,22 @@ use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout_at};
 use utoipa::IntoParams;
 
-use super::event_limits::{Permit, Streams};
+use super::event_limits::{Permit, StreamLimiter};
 use super::leading_connection::PresentedKey;
+use crate::agents::work_watch::WorkWatch;
 use crate::api::error::{ApiError, Result, not_serving};
 use crate::api::openapi::{Binary, ReadProblems, WriteProblems};
 use crate::api::query::{Name, Query, Read};
-use crate::api::{body, response};
-use crate::app::AppState;
+use crate::api::{Api, body, response};
 use crate::request::{ReadRequest, WriteRequest};
 use crate::stores::mirrored::Mirrored;
-use crate::stores::{StoreError, hash_of};
+use crate::stores::{HomeStore, StoreError, hash_of};
 
 /// Pause before a list of work is derived again: at least this, and a multiple of the time that it took.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 const PAUSE_FACTOR: u32 = 20;
 /// Each file is in memory while it is transferred. An agent has at most 12 jobs, and each transfers one at a time.
-static TRANSFERS: Streams = Streams::new("transfers of files").with_limit_each(16);
+static TRANSFERS: StreamLimiter = StreamLimiter::new("transfers of files").with_limit_each(16);
 
 /// Query of `GET /agents/{id}/homes`.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -73,25 +73,26 @@ pub(super) struct File {
     params(("id" = AgentId, Path, description = "Agent id"), PresentedKey, Seen),
     responses((status = 200, description = "The work", body = HomeWorkList), ReadProblems))]
 pub(super) async fn list_work(
+    State(work): State<WorkWatch>,
     request: ReadRequest,
     Name(id): Name<AgentId>,
     key: PresentedKey,
     Query(Seen { seen }): Query<Seen>,
 ) -> Result<Response> {
-    let app = request.app();
+    let api = &request.api;
     let deadline = Instant::now() + Duration::from_secs(POLL_SECONDS);
     {
         let view = request.view(Read::default()).await?;
-        key.authorize(request.app(), view.state(), &view.caller, &id)?;
+        key.authorize(&request.api, view.state(), &view.caller, &id)?;
     }
-    let mut changes = app.work_watch().subscribe(&id);
+    let mut changes = work.subscribe(&id);
     loop {
         let began = Instant::now();
-        let view = app.node().view();
+        let view = api.node().view();
         let caller = request
             .caller()
-            .revalidate(&view.state, app.node().cluster_now())?;
-        key.authorize(app, &view.state, &caller, &id)?;
+            .revalidate(&view.state, api.node().cluster_now())?;
+        key.authorize(api, &view.state, &caller, &id)?;
         let homes = view.state.home_work(&id);
         let revision = view.revision;
         drop(view);
@@ -107,7 +108,7 @@ pub(super) async fn list_work(
             ));
         }
         sleep((began.elapsed() * PAUSE_FACTOR).max(MIN_PAUSE)).await;
-        let waited = app
+        let waited = api
             .stopping()
             .run_until_cancelled(timeout_at(deadline, changes.changed()))
             .await;
@@ -129,8 +130,8 @@ pub(super) async fn begin_job(
     key: PresentedKey,
     request: WriteRequest,
 ) -> Result<Response> {
-    let mut view = request.app.read().await?;
-    key.authorize(&request.app, &view.state, &request.caller, &agent)?;
+    let mut view = request.api.read().await?;
+    key.authorize(&request.api, &view.state, &request.caller, &agent)?;
     let JobRequest {
         home_id: home,
         periodic,
@@ -142,7 +143,7 @@ pub(super) async fn begin_job(
             home,
         };
         if propose_if_needed(&request, &view.state, prepare).await? > view.revision {
-            view = request.app.read().await?;
+            view = request.api.read().await?;
         }
     }
     Ok(response::json(
@@ -160,12 +161,13 @@ pub(super) async fn begin_job(
     params(("id" = AgentId, Path, description = "Agent id"), PresentedKey),
     responses((status = 204, description = "The result is committed"), WriteProblems))]
 pub(super) async fn report_job(
+    State(store): State<Option<Arc<HomeStore>>>,
     Name(agent): Name<AgentId>,
     key: PresentedKey,
     request: WriteRequest,
 ) -> Result<Response> {
-    let view = request.app.read().await?;
-    key.authorize(&request.app, &view.state, &request.caller, &agent)?;
+    let view = request.api.read().await?;
+    key.authorize(&request.api, &view.state, &request.caller, &agent)?;
     let JobReport {
         home_id: home,
         ticket,
@@ -177,7 +179,7 @@ pub(super) async fn report_job(
     let mut upload = None;
     let mut size = None;
     if let Some(granted) = (repository.as_ref()).and_then(|id| view.state.writable_repository(&agent, id)) {
-        let mut stores = mirrored(&request.app, &view.state, granted);
+        let mut stores = Mirrored::new(request.api.node(), store.as_deref(), &view.state, granted);
         match (&result, list) {
             (JobResult::Saved { save, .. }, Some(list)) if list.is_list() => {
                 let confirmed = stores.confirm(list, save).await;
@@ -244,7 +246,7 @@ async fn propose_if_needed(
 ) -> Result<Revision> {
     let meta = Meta {
         leadership: Leadership::default(),
-        at: request.app.node().log_now(),
+        at: request.api.node().log_now(),
     };
     let trial = regent_state::Request {
         caller: Caller::Token(request.caller.token.clone()),
@@ -267,6 +269,7 @@ async fn propose_if_needed(
     params(("id" = AgentId, Path, description = "Agent id"), PresentedKey, File),
     responses((status = 200, description = "The bytes", body = inline(Binary), content_type = "application/octet-stream"), ReadProblems))]
 pub(super) async fn read_file(
+    State(store): State<Option<Arc<HomeStore>>>,
     request: ReadRequest,
     Name(id): Name<AgentId>,
     key: PresentedKey,
@@ -274,7 +277,7 @@ pub(super) async fn read_file(
 ) -> Result<Response> {
     let permit = TRANSFERS.open(request.caller())?;
     let view = request.view(Read::default()).await?;
-    key.authorize(request.app(), view.state(), &view.caller, &id)?;
+    key.authorize(&request.api, view.state(), &view.caller, &id)?;
     let state = view.state();
     let granted = state
         .readable_repository(&id, &file.repository)
@@ -282,7 +285,7 @@ pub(super) async fn read_file(
 
     let is_part = file.offset.or(file.length).is_some();
     let range = is_part.then_some((file.offset.unwrap_or(0), file.length.unwrap_or(u32::MAX)));
-    let mut stores = mirrored(request.app(), state, granted);
+    let mut stores = Mirrored::new(request.api.node(), store.as_deref(), state, granted);
     let content = stores.read(&file.name, range).await;
     for store in stores.damaged {
         tracing::warn!(repository = %granted.id, %store, "a file in a store is missing or damaged; using another store");
@@ -293,7 +296,7 @@ pub(super) async fn read_file(
             result: MirrorResult::Damaged,
         };
         // If this fails, the next read or check finds the damage again.
-        drop(request.app().propose_own(Operation::ReportMirror(report)).await);
+        drop(request.api.propose_own(Operation::ReportMirror(report)).await);
     }
     let content = content.map_err(|error| store_error(state, &granted.id, error))?;
     Ok(Bytes::from_owner(Counted(content, permit)).into_response())
@@ -308,7 +311,8 @@ pub(super) async fn read_file(
     request_body(content = inline(Binary), content_type = "application/octet-stream"),
     responses((status = 204, description = "The store has a file of this name, durably"), WriteProblems))]
 pub(super) async fn add_file(
-    State(app): State<AppState>,
+    State(store): State<Option<Arc<HomeStore>>>,
+    State(api): State<Api>,
     request: ReadRequest,
     Name(id): Name<AgentId>,
     key: PresentedKey,
@@ -317,9 +321,9 @@ pub(super) async fn add_file(
 ) -> Result<Response> {
     // Other holders of the token must not use up the agent's budget for bodies. This node may not know a new connection yet.
     if key
-        .authorize(&app, &app.node().view().state, request.caller(), &id)
+        .authorize(&api, &api.node().view().state, request.caller(), &id)
         .is_err()
-        && let Err(refusal) = key.authorize(&app, &app.read().await?.state, request.caller(), &id)
+        && let Err(refusal) = key.authorize(&api, &api.read().await?.state, request.caller(), &id)
     {
         body::discard_file(upload).await;
         return Err(refusal);
@@ -328,7 +332,7 @@ pub(super) async fn add_file(
     let content = body::read_file(upload, &request.caller().principal).await?;
     let _permit = TRANSFERS.open(request.caller())?;
     let view = request.view(Read::default()).await?;
-    key.authorize(request.app(), view.state(), &view.caller, &id)?;
+    key.authorize(&request.api, view.state(), &view.caller, &id)?;
     let state = view.state();
     let granted = state
         .writable_repository(&id, &file.repository)
@@ -341,7 +345,7 @@ pub(super) async fn add_file(
                 "is only for packs and index files of a first save with a base",
             ));
         };
-        return match mirrored(&app, state, granted)
+        return match Mirrored::new(api.node(), store.as_deref(), state, granted)
             .take(&file.name, &base.repository)
             .await
         {
@@ -360,13 +364,11 @@ pub(super) async fn add_file(
     {
         return Err(ApiError::field("name", "must contain the SHA-256 of the body"));
     }
-    let added = mirrored(&app, state, granted).add(&file.name, &content).await;
+    let added = Mirrored::new(api.node(), store.as_deref(), state, granted)
+        .add(&file.name, &content)
+        .await;
     added.map_err(|error| store_error(state, &granted.id, error))?;
     Ok(StatusCode::NO_CONTENT.into_response())
-}
-
-fn mirrored<'a>(app: &'a AppState, state: &regent_state::State, repository: &'a Repository) -> Mirrored<'a> {
-    Mirrored::new(app.node(), app.home_store(), state, repository)
 }
 
 fn not_granted(agent: &AgentId) -> ApiError {

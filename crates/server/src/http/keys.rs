@@ -11,8 +11,7 @@ use regent_types::keys::ClusterCa;
 use crate::api::error::{ApiError, Result, not_serving};
 use crate::api::openapi::WriteProblems;
 use crate::api::query::{NoQuery, Query};
-use crate::api::response;
-use crate::app::AppState;
+use crate::api::{Api, response};
 use crate::recovery::encryption;
 use crate::request::WriteRequest;
 
@@ -23,11 +22,8 @@ use crate::request::WriteRequest;
 #[utoipa::path(get, path = "/api/v1/cluster/ca", tag = "cluster", operation_id = "getClusterCa",
     security(()),
     responses((status = 200, description = "The CA", body = ClusterCa), WriteProblems))]
-pub(super) async fn get_ca(
-    Query(NoQuery {}): Query<NoQuery>,
-    State(app): State<AppState>,
-) -> Result<Response> {
-    let Some(keyring) = app.options().keyring() else {
+pub(super) async fn get_ca(Query(NoQuery {}): Query<NoQuery>, State(api): State<Api>) -> Result<Response> {
+    let Some(keyring) = api.options().keyring() else {
         return Err(ApiError::new(
             Code::WrongState,
             "the nodes of this cluster do not issue their own certificates",
@@ -38,7 +34,7 @@ pub(super) async fn get_ca(
         former: keyring.former.clone(),
         is_rotating: keyring.is_rotating,
     };
-    Ok(response::json(StatusCode::OK, app.node().view().revision, &body))
+    Ok(response::json(StatusCode::OK, api.node().view().revision, &body))
 }
 
 /// Rotate the keys
@@ -49,14 +45,14 @@ pub(super) async fn get_ca(
     responses((status = 204, description = "The rotation has begun. `GET /cluster/ca` shows its end"), WriteProblems))]
 pub(super) async fn rotate(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
     request.authorize(Permission::ManageCluster)?;
-    let app = &request.app;
-    let view = app.read().await?;
-    if app.options().keyring().is_some() && view.state.keyring().is_none() {
+    let api = &request.api;
+    let view = api.read().await?;
+    if api.options().keyring().is_some() && view.state.keyring().is_none() {
         return Err(not_serving(
             "the cluster is still storing its first keys; try again",
         ));
     }
-    for member in app.node().status().members {
+    for member in api.node().status().members {
         let id = member.id;
         // Raft would still send it the entry with the new keys.
         if view.state.member(&id).is_some_and(|member| !member.is_live()) {

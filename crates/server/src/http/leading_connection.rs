@@ -8,8 +8,8 @@ use regent_types::{AgentId, Code};
 use utoipa::IntoParams;
 
 use crate::agents::connection_key::ConnectionKeys;
+use crate::api::Api;
 use crate::api::error::{ApiError, Result};
-use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 
 /// The key that a request presents. It is empty if the header is missing.
@@ -21,10 +21,10 @@ pub(super) struct PresentedKey {
     key: ConnectionKey,
 }
 
-impl FromRequestParts<AppState> for PresentedKey {
+impl<S: Sync> FromRequestParts<S> for PresentedKey {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &AppState) -> Result<Self> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self> {
         let header = parts.headers.get(ConnectionKey::HEADER);
         let text = header.and_then(|value| value.to_str().ok()).unwrap_or_default();
         Ok(Self {
@@ -37,13 +37,13 @@ impl PresentedKey {
     /// Answers 403 unless the caller may act as the agent, and has the key of its leading connection in this state.
     pub(super) fn authorize(
         &self,
-        app: &AppState,
+        api: &Api,
         state: &State,
         caller: &AuthenticatedCaller,
         agent: &AgentId,
     ) -> Result<()> {
         caller.authorize(state, Permission::ConnectAgent(agent))?;
-        let keys = ConnectionKeys::new(&app.options().signing_secret());
+        let keys = ConnectionKeys::new(&api.options().signing_secret());
         let leading = state.agent(agent).and_then(|agent| agent.leading());
         if leading.is_some_and(|connection| keys.accepts(agent, connection.epoch, &self.key)) {
             return Ok(());

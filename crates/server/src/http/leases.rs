@@ -7,13 +7,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::extract;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_raft::ReadError;
-use regent_state::record;
-use regent_state::{Operation, Permission, Rejection, State};
-use regent_types::lease as api;
-use regent_types::{Code, FencingToken, LeaseName, Principal, Revision};
+use regent_state::{Operation, Permission, Rejection, State, record};
+use regent_types::{Code, FencingToken, LeaseName, Principal, Revision, lease as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -23,8 +22,8 @@ use crate::api::paging::{Keys, PageQuery};
 use crate::api::query::{Name, NoQuery, Query, Read};
 use crate::api::response;
 use crate::ids;
-use crate::leases::keepalive::KeepaliveError;
-use crate::leases::waiters::{AcquireOutcome, AcquireRequest};
+use crate::leases::keepalive::{KeepaliveBatcher, KeepaliveError};
+use crate::leases::waiters::{AcquireOutcome, AcquireRequest, LeaseWaiters};
 use crate::request::{ReadRequest, ReadView, WriteRequest};
 
 /// Maximum length of a holder's description, in characters.
@@ -109,6 +108,8 @@ pub(super) async fn get(
             description = "Makes retries safe. A retry returns the same grant while it is valid, and keeps the place in the queue")),
     responses((status = 200, description = "The lease was granted", body = api::LeaseGrant), WriteProblems))]
 pub(super) async fn acquire(
+    extract::State(waiters): extract::State<LeaseWaiters>,
+    extract::State(keepalives): extract::State<KeepaliveBatcher>,
     Name(name): Name<LeaseName>,
     Query(NoQuery {}): Query<NoQuery>,
     request: WriteRequest,
@@ -122,7 +123,7 @@ pub(super) async fn acquire(
             format!("must be 1 to {MAX_HOLDER_CHARS} characters without control characters"),
         ));
     }
-    let ttls = request.app.options().ttls();
+    let ttls = request.api.options().ttls();
     if !ttls.contains(&body.ttl_ms) {
         return Err(ApiError::field(
             "ttlMs",
@@ -137,9 +138,9 @@ pub(super) async fn acquire(
         ));
     }
     if wait_ms > 0 {
-        return acquire_or_wait(&request, name, body, Duration::from_millis(wait_ms)).await;
+        return acquire_or_wait(&waiters, &request, name, body, Duration::from_millis(wait_ms)).await;
     }
-    if let Some(outcome) = leave_queue(&request, &name, &body).await? {
+    if let Some(outcome) = leave_queue(&waiters, &request, &name, &body).await? {
         return acquire_reply(outcome);
     }
     let operation = Operation::AcquireLease {
@@ -152,7 +153,7 @@ pub(super) async fn acquire(
     if done.replayed {
         // The recorded grant may have expired. It is returned only if the lease is still held, and this request
         // renews it.
-        renew_lease(&request, name, lease.token).await?;
+        renew_lease(&keepalives, name, lease.token).await?;
     }
     Ok(grant_reply(lease, done.revision, false))
 }
@@ -160,6 +161,7 @@ pub(super) async fn acquire(
 /// Acquires the lease or waits in its queue. The idempotency key identifies the candidate, so that a retry on
 /// any node finds its place in the queue or its grant.
 async fn acquire_or_wait(
+    waiters: &LeaseWaiters,
     request: &WriteRequest,
     name: LeaseName,
     body: api::AcquireLease,
@@ -172,12 +174,13 @@ async fn acquire_or_wait(
         ttl_ms: body.ttl_ms,
         token: request.caller.token.clone(),
     };
-    acquire_reply(request.app.waiters().acquire(acquire, wait).await?)
+    acquire_reply(waiters.acquire(acquire, wait).await?)
 }
 
 /// Removes a candidate that waited under this idempotency key and now asks without waiting. Returns its grant
 /// if it has received one.
 async fn leave_queue(
+    waiters: &LeaseWaiters,
     request: &WriteRequest,
     name: &LeaseName,
     body: &api::AcquireLease,
@@ -192,7 +195,7 @@ async fn leave_queue(
         ttl_ms: body.ttl_ms,
         token: request.caller.token.clone(),
     };
-    Ok(request.app.waiters().leave(&acquire).await?)
+    Ok(waiters.leave(&acquire).await?)
 }
 
 fn acquire_reply(outcome: AcquireOutcome) -> Result<Response> {
@@ -235,6 +238,7 @@ fn grant_reply(lease: &record::Lease, revision: Revision, waited: bool) -> Respo
     params(("name" = LeaseName, Path, description = "Lease name, with `/` encoded as `%2F`")),
     responses((status = 200, description = "The lease was renewed", body = api::LeaseConfirmed), WriteProblems))]
 pub(super) async fn renew(
+    extract::State(keepalives): extract::State<KeepaliveBatcher>,
     Name(name): Name<LeaseName>,
     Query(NoQuery {}): Query<NoQuery>,
     request: WriteRequest,
@@ -242,8 +246,8 @@ pub(super) async fn renew(
     let body: api::LeaseTokenBody = request.json()?;
     let owner = owner_of(&request, &name, body.token).await?;
     request.authorize(Permission::KeepLease(&name, &owner))?;
-    let ttl_ms = renew_lease(&request, name, body.token).await?;
-    let revision = request.app.node().view().revision;
+    let ttl_ms = renew_lease(&keepalives, name, body.token).await?;
+    let revision = request.api.node().view().revision;
     Ok(response::json(
         StatusCode::OK,
         revision,
@@ -300,10 +304,10 @@ pub(super) async fn verify(
     request: WriteRequest,
 ) -> Result<Response> {
     let body: api::LeaseTokenBody = request.json()?;
-    let view = request.app.read().await?;
+    let view = request.api.read().await?;
     request
         .caller
-        .revalidate(&view.state, request.app.node().cluster_now())?;
+        .revalidate(&view.state, request.api.node().cluster_now())?;
     match view
         .state
         .lease(&name)
@@ -375,16 +379,16 @@ async fn owner_of(request: &WriteRequest, name: &LeaseName, token: FencingToken)
             .filter(|lease| lease.token == token)
             .map(|lease| lease.owner.clone())
     };
-    if let Some(owner) = owner(&request.app.node().view().state) {
+    if let Some(owner) = owner(&request.api.node().view().state) {
         return Ok(owner);
     }
-    let view = request.app.read().await?;
+    let view = request.api.read().await?;
     owner(&view.state).ok_or_else(|| lost(name).at(view.revision))
 }
 
 /// Renews the lease and returns its TTL in milliseconds.
-async fn renew_lease(request: &WriteRequest, name: LeaseName, token: FencingToken) -> Result<u64> {
-    match request.app.keepalives().renew(name.clone(), token).await {
+async fn renew_lease(keepalives: &KeepaliveBatcher, name: LeaseName, token: FencingToken) -> Result<u64> {
+    match keepalives.renew(name.clone(), token).await {
         Ok(ttl_ms) => Ok(ttl_ms),
         Err(KeepaliveError::Lost) => Err(lost(&name)),
         // The leader may have applied the renewal before its answer was lost.
@@ -413,7 +417,7 @@ async fn remaining(
     if !snapshot.ask_leader || names.is_empty() {
         return HashMap::new();
     }
-    match request.app().leader().remaining(names).await {
+    match request.api.leader().remaining(names).await {
         Ok(times) => names
             .iter()
             .cloned()

@@ -9,16 +9,13 @@ use axum::response::Response;
 use regent_state::operation::CreateToken;
 use regent_state::record::{self, JoinScope, RenewalKey, Subject};
 use regent_state::{Operation, Rejection};
-use regent_types::auth as api;
-use regent_types::{Code, UserName};
+use regent_types::{Code, UserName, auth as api};
 
 use super::users;
-use crate::api::body;
 use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::{LoginProblems, ReadProblems, WriteProblems};
 use crate::api::query::{NoQuery, Query, Read};
-use crate::api::response;
-use crate::app::AppState;
+use crate::api::{Api, body, response};
 use crate::auth::caller::{bearer_token, require_initialised};
 use crate::auth::login_limiter::LOGIN_LIMITER;
 use crate::auth::{passwords, renewal_secret};
@@ -40,13 +37,13 @@ const MAX_PASSWORD_CHARS: usize = 256;
     responses((status = 200, description = "The login succeeded", body = api::LoginResponse), LoginProblems))]
 pub(super) async fn login(
     Query(NoQuery {}): Query<NoQuery>,
-    State(app): State<AppState>,
+    State(api): State<Api>,
     ClientAddress(address): ClientAddress,
     request: Request<Body>,
 ) -> Result<Response> {
-    let body: api::Login = body::read_anonymous(&app.options().trusted_proxies, request).await?;
+    let body: api::Login = body::read_anonymous(&api.options().trusted_proxies, request).await?;
     let attempt = LOGIN_LIMITER.begin(&body.username, address, Instant::now())?;
-    let read = app.read().await.map_err(ApiError::from);
+    let read = api.read().await.map_err(ApiError::from);
     let view = match read.and_then(|view| require_initialised(&view.state).map(|()| view)) {
         Ok(view) => view,
         // An unavailable cluster does not count as a failed login.
@@ -83,7 +80,7 @@ pub(super) async fn login(
         is_permanent: false,
         renewal_key,
     };
-    let done = match Committed::from_proposal(app.propose_own(Operation::CreateToken(operation)).await?) {
+    let done = match Committed::from_proposal(api.propose_own(Operation::CreateToken(operation)).await?) {
         Ok(done) => done,
         Err((Rejection::NotFound { .. } | Rejection::Unauthenticated | Rejection::WrongState(_), _)) => {
             return Err(wrong_credentials());
@@ -91,7 +88,7 @@ pub(super) async fn login(
         Err((rejection, revision)) => return Err(ApiError::from(rejection).at(revision)),
     };
     let token = done.record::<record::ApiToken>()?;
-    let seen = app.node().view();
+    let seen = api.node().view();
     let user = seen.state.user(&name).ok_or_else(wrong_credentials)?;
     let body = api::LoginResponse {
         token: secret,
@@ -118,7 +115,7 @@ fn wrong_credentials() -> ApiError {
     responses((status = 200, description = "The login succeeded", body = api::LoginResponse), WriteProblems))]
 pub(super) async fn redeem_link(
     Query(NoQuery {}): Query<NoQuery>,
-    State(app): State<AppState>,
+    State(api): State<Api>,
     headers: HeaderMap,
 ) -> Result<Response> {
     let invalid = || {
@@ -127,8 +124,8 @@ pub(super) async fn redeem_link(
     };
     let link = ids::secret_hash(&bearer_token(&headers)?);
     // Anonymous callers must not be able to fill the log.
-    let view = app.read().await?;
-    let Some((_, JoinScope::Console)) = view.state.join_token(&link, app.node().cluster_now()) else {
+    let view = api.read().await?;
+    let Some((_, JoinScope::Console)) = view.state.join_token(&link, api.node().cluster_now()) else {
         return Err(invalid());
     };
     let (secret, hash) = ids::secret();
@@ -138,7 +135,7 @@ pub(super) async fn redeem_link(
         hash,
         ttl_ms: LOGIN_TTL_MS,
     };
-    let done = Committed::from_proposal(app.propose_own(operation).await?).map_err(|_| invalid())?;
+    let done = Committed::from_proposal(api.propose_own(operation).await?).map_err(|_| invalid())?;
     let token = done.record::<record::ApiToken>()?;
     let Subject::User(name) = &token.subject else {
         return Err(done.unexpected());
@@ -159,17 +156,17 @@ pub(super) async fn redeem_link(
     responses((status = 204, description = "The token is revoked"), WriteProblems))]
 pub(super) async fn logout(
     Query(NoQuery {}): Query<NoQuery>,
-    State(app): State<AppState>,
+    State(api): State<Api>,
     headers: HeaderMap,
     request: Result<WriteRequest>,
 ) -> Result<Response> {
     let request = match request {
         Err(error) if error.code() == Code::Unauthenticated => {
             let hash = ids::secret_hash(&bearer_token(&headers)?);
-            let token = app.node().view().state.token_by_hash(&hash).cloned();
+            let token = api.node().view().state.token_by_hash(&hash).cloned();
             let expired = token.filter(|token| token.renewal_key.is_some()).ok_or(error)?;
             let id = expired.id.clone();
-            let proposed = app.propose_own(Operation::DeleteToken { id }).await?;
+            let proposed = api.propose_own(Operation::DeleteToken { id }).await?;
             let done = Committed::from_proposal(proposed).map_err(|(rejection, _)| rejection)?;
             return Ok(response::no_content(done.revision));
         }

@@ -14,8 +14,7 @@ use regent_types::{Code, NodeId, machine as api};
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::WriteProblems;
 use crate::api::query::{NoQuery, Query};
-use crate::api::{body, response};
-use crate::app::AppState;
+use crate::api::{Api, body, response};
 use crate::auth::caller::bearer_token;
 use crate::cluster::wall_now;
 use crate::ids;
@@ -40,10 +39,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
     responses((status = 200, description = "The findings of this node", body = api::JoinCheck), WriteProblems))]
 pub(super) async fn check(
     Query(NoQuery {}): Query<NoQuery>,
-    State(app): State<AppState>,
+    State(api): State<Api>,
     request: Request<Body>,
 ) -> Result<Response> {
-    let operation = checked_operation(&app, request).await?;
+    let operation = checked_operation(&api, request).await?;
     let mut unreachable = Vec::new();
     if let Some(node) = &operation.node {
         for port in [node.peer.as_str(), node.http.trim_start_matches("https://")] {
@@ -52,16 +51,16 @@ pub(super) async fn check(
             }
         }
     }
-    let mut reachable = app.node().status().members;
+    let mut reachable = api.node().status().members;
     reachable.retain(|member| member.reachable);
-    let view = app.node().view();
+    let view = api.node().view();
     let stores = reachable
         .iter()
         .filter_map(|member| view.state.member(&member.id)?.store.as_ref());
     let body = api::JoinCheck {
         version: node_info::version(),
         time: wall_now(),
-        peer: app.options().advertise_peer.clone(),
+        peer: api.options().advertise_peer.clone(),
         members: reachable.iter().map(|member| member.http.clone()).collect(),
         stores: stores.map(|store| store.id.clone()).collect(),
         unreachable,
@@ -78,24 +77,24 @@ pub(super) async fn check(
     responses((status = 201, description = "The machine. For a node, the response contains the keys of the cluster", body = api::JoinedMachine), WriteProblems))]
 pub(super) async fn join(
     Query(NoQuery {}): Query<NoQuery>,
-    State(app): State<AppState>,
+    State(api): State<Api>,
     request: Request<Body>,
 ) -> Result<Response> {
-    let operation = checked_operation(&app, request).await?;
-    let proposed = app
+    let operation = checked_operation(&api, request).await?;
+    let proposed = api
         .propose_own(Operation::JoinMachine(Box::new(operation.clone())))
         .await?;
     let done = Committed::from_proposal(proposed)
         .map_err(|(rejection, revision)| explain(rejection).at(revision))?;
 
-    let view = app.read().await?;
+    let view = api.read().await?;
     let removed = || ApiError::new(Code::WrongState, "the machine was removed again");
     let joined = view.state.joined_machine(&operation).ok_or_else(removed)?;
     let mut node = None;
     if let Some(member) = joined.member {
         node = Some(api::JoinedNode {
             id: member.id,
-            admission: admission(&app, &view, member)?,
+            admission: admission(&api, &view, member)?,
         });
     }
     tracing::info!(
@@ -113,21 +112,21 @@ pub(super) async fn join(
 }
 
 /// Parses the request, and fails unless the log would accept it.
-async fn checked_operation(app: &AppState, request: Request<Body>) -> Result<JoinMachine> {
+async fn checked_operation(api: &Api, request: Request<Body>) -> Result<JoinMachine> {
     let token = ids::secret_hash(&bearer_token(request.headers())?);
     let operation = parse(
         token,
-        body::read_anonymous(&app.options().trusted_proxies, request).await?,
+        body::read_anonymous(&api.options().trusted_proxies, request).await?,
     )?;
-    let view = app.read().await?;
+    let view = api.read().await?;
     view.state
-        .check_join(&operation, app.node().cluster_now())
+        .check_join(&operation, api.node().cluster_now())
         .map_err(explain)?;
-    require_complete_table(app, &view)?;
+    require_complete_table(api, &view)?;
 
     if let Some(name) = &operation.replaces
         && let Some(dead) = view.state.member_named(name)
-        && app
+        && api
             .node()
             .status()
             .members
@@ -191,8 +190,8 @@ fn explain(rejection: Rejection) -> ApiError {
 }
 
 /// Fails in the first second of a cluster, when the response to a new node would lack members.
-fn require_complete_table(app: &AppState, view: &View) -> Result<()> {
-    let status = app.node().status();
+fn require_complete_table(api: &Api, view: &View) -> Result<()> {
+    let status = api.node().status();
     if let Some(unknown) = status
         .members
         .iter()
@@ -205,7 +204,7 @@ fn require_complete_table(app: &AppState, view: &View) -> Result<()> {
 }
 
 /// Returns everything that a new member needs for its first start, including the keys.
-fn admission(app: &AppState, view: &View, member: &record::Member) -> Result<JoinResponse> {
+fn admission(api: &Api, view: &View, member: &record::Member) -> Result<JoinResponse> {
     let known = view.state.members().values().filter(|member| member.is_live());
     let members = known.map(|member| JoinedMember {
         id: member.id,
@@ -219,9 +218,9 @@ fn admission(app: &AppState, view: &View, member: &record::Member) -> Result<Joi
             .ok_or_else(|| ApiError::new(Code::NoLeader, "the cluster is not initialised yet"))?,
         revision: member.changed,
         members: members.collect(),
-        cluster_secret: String::from_utf8_lossy(&app.options().secret).into_owned(),
+        cluster_secret: String::from_utf8_lossy(&api.options().secret).into_owned(),
         // The log may have a rotation that this node has not followed yet. That one does not wait for the new member.
-        keyring: app
+        keyring: api
             .options()
             .keyring()
             .map(|own| view.state.keyring().unwrap_or(&own).clone()),

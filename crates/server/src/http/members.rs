@@ -2,6 +2,9 @@
 //!
 //! The request changes the member table in the state; `membership` then updates the Raft configuration.
 
+use std::sync::Arc;
+
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::{Operation, Permission, record};
@@ -17,6 +20,7 @@ use crate::api::query::{Name, Query};
 use crate::api::response;
 use crate::cluster::REQUEST_DEADLINE;
 use crate::request::WriteRequest;
+use crate::status::Monitor;
 
 /// Query of `DELETE /cluster/members/{id}`.
 #[derive(Debug, serde::Deserialize, utoipa::IntoParams)]
@@ -37,14 +41,15 @@ pub(super) struct Removal {
     responses((status = 200, description = "The cluster. The member leaves the Raft configuration shortly afterwards", body = Cluster),
         (status = 202, description = "Other stores are taking over its saves. Repeat the request within a minute", body = Cluster), WriteProblems))]
 pub(super) async fn remove(
+    State(monitor): State<Arc<Monitor>>,
     Name(id): Name<NodeId>,
     Query(Removal { force }): Query<Removal>,
     request: WriteRequest,
 ) -> Result<Response> {
     request.authorize(Permission::RemoveMember)?;
-    let app = &request.app;
-    let table = app.read().await?;
-    let status = app.node().status();
+    let api = &request.api;
+    let table = api.read().await?;
+    let status = api.node().status();
     // A member that is being removed does not count, although it still votes.
     let is_live = |id| table.state.member(&id).is_none_or(|member| member.is_live());
     let remaining: Vec<_> = status
@@ -74,7 +79,7 @@ pub(super) async fn remove(
         }
     };
     let done = request.propose(operation).await?;
-    let view = app
+    let view = api
         .node()
         .wait_for(done.revision, Instant::now() + REQUEST_DEADLINE)
         .await?;
@@ -86,7 +91,7 @@ pub(super) async fn remove(
             StatusCode::OK
         },
         done.revision,
-        &cluster_status(app, &view),
+        &cluster_status(&monitor, &view),
     ))
 }
 

@@ -8,26 +8,24 @@ mod catalogue;
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{LazyLock, OnceLock};
-use std::time::Duration;
-use std::time::UNIX_EPOCH;
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::time::{Duration, UNIX_EPOCH};
 
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
-
 use regent_raft::ClusterStatus;
 use regent_state::supported_level;
 use regent_types::cluster::Severity;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::error::{ApiError, Result};
-use crate::app::AppState;
 use crate::auth::fair_queue::FairQueue;
 use crate::leader::node_info;
 use crate::problems::ProblemCode;
 use crate::request::authenticate::ClientAddress;
+use crate::status::Monitor;
 use crate::status::tolerance::failure_tolerance;
 
 /// Histogram buckets in seconds: from a local read to several elections.
@@ -84,13 +82,13 @@ pub(crate) async fn run_upkeep(stop: CancellationToken) {
     responses((status = 200, description = "Metrics in the Prometheus text format", body = String, content_type = "text/plain"),
         crate::api::openapi::ReadProblems))]
 pub(super) async fn get(
-    State(app): State<AppState>,
+    State(monitor): State<Arc<Monitor>>,
     ClientAddress(address): ClientAddress,
 ) -> Result<Response> {
     let handle = install().ok_or_else(|| ApiError::internal("the process uses another metrics recorder"))?;
     sample_runtime();
     let scrape = move || {
-        sample(&app);
+        sample(&monitor);
         handle.run_upkeep();
         handle.render()
     };
@@ -100,14 +98,14 @@ pub(super) async fn get(
 }
 
 /// Updates the gauges that are computed from the state.
-fn sample(app: &AppState) {
-    let status = app.node().status();
-    let view = app.node().view();
+fn sample(monitor: &Monitor) {
+    let status = monitor.node().status();
+    let view = monitor.node().view();
     let state = &view.state;
     gauge("regent_applied_revision", view.revision.0);
     // Skips the write that `/readyz` performs, so that scrapes do not grow the log.
-    gauge("regent_ready", u64::from(app.readiness().check().is_ok()));
-    if let Some(tls) = &app.options().tls {
+    gauge("regent_ready", u64::from(monitor.readiness.check().is_ok()));
+    if let Some(tls) = &monitor.api.options().tls {
         gauge(
             "regent_certificate_expiry_timestamp_seconds",
             tls.not_after().max(0).cast_unsigned(),
@@ -123,9 +121,9 @@ fn sample(app: &AppState) {
         metrics::gauge!("regent_member_reachable", "member" => removed.id.to_string()).set(f64::NAN);
     }
     sample_timing(&status);
-    count_problems(app);
-    if app.options().memory.is_none() {
-        sample_disk(&app.options().data);
+    count_problems(monitor);
+    if monitor.api.options().memory.is_none() {
+        sample_disk(&monitor.api.options().data);
     }
     metrics_process::Collector::default().collect();
     metrics::gauge!("regent_build_info", "version" => node_info::version(),
@@ -133,7 +131,7 @@ fn sample(app: &AppState) {
     .set(1.0);
     gauge(
         "regent_raft_proposals_in_flight",
-        app.node().proposals_in_flight() as u64,
+        monitor.node().proposals_in_flight() as u64,
     );
     for kind in regent_types::session::SessionState::ALL {
         let count = state.count_sessions(kind);
@@ -166,10 +164,13 @@ fn sample(app: &AppState) {
         statuses.into_iter(),
         state.commands().values().map(|c| c.state.as_str()),
     );
-    for (name, value) in crate::status::saves::gauges(state, app.node().cluster_now()) {
+    for (name, value) in crate::status::saves::gauges(state, monitor.node().cluster_now()) {
         gauge(name, value);
     }
-    gauge("regent_failure_tolerance", failure_tolerance(app, state) as u64);
+    gauge(
+        "regent_failure_tolerance",
+        failure_tolerance(monitor, state) as u64,
+    );
     gauge("regent_leases", state.leases().len() as u64);
     gauge("regent_events", state.events().len() as u64);
     gauge("regent_idempotency_keys", state.idempotency_count() as u64);
@@ -182,12 +183,12 @@ fn sample_timing(status: &ClusterStatus) {
 }
 
 /// Uses the result of the last periodic check. Sets each possible series, because a gauge keeps its last value.
-fn count_problems(app: &AppState) {
+fn count_problems(monitor: &Monitor) {
     let mut counts = BTreeMap::new();
     for code in ProblemCode::ALL {
         counts.extend([Severity::Info, code.spec().severity].map(|severity| ((*code, severity), 0)));
     }
-    for problem in &*app.problems().all() {
+    for problem in &*monitor.problems.all() {
         *counts
             .entry((problem.finding.code, problem.severity))
             .or_default() += 1;

@@ -22,8 +22,8 @@ use tracing::field::Empty;
 use tracing::{Instrument as _, Span};
 use utoipa::openapi::{OpenApi, PathItem};
 
+use crate::api::Api;
 use crate::api::error::{ApiError, Unrendered, set_index};
-use crate::app::AppState;
 use crate::ids;
 
 /// Maximum length of a request id that is adopted from the client.
@@ -38,7 +38,7 @@ pub(super) const IN_FLIGHT: &str = "regent_http_requests_in_flight";
 
 /// Metrics of all routes. They are created once instead of being looked up for each request.
 pub(super) struct RequestObserver {
-    app: AppState,
+    api: Api,
     in_flight: Gauge,
     /// By path template.
     routes: BTreeMap<String, Vec<RouteMetrics>>,
@@ -48,13 +48,13 @@ pub(super) struct RequestObserver {
 
 impl RequestObserver {
     /// Creates the metrics of each route in the document.
-    pub(super) fn new(app: &AppState, document: &OpenApi) -> Self {
+    pub(super) fn new(api: &Api, document: &OpenApi) -> Self {
         let of_path = |(path, item): (&String, &PathItem)| {
             let methods = methods(item).map(|method| RouteMetrics::new(method, path));
             (path.clone(), methods.collect())
         };
         Self {
-            app: app.clone(),
+            api: api.clone(),
             in_flight: metrics::gauge!(IN_FLIGHT),
             routes: document.paths.paths.iter().map(of_path).collect(),
             unmatched: RouteMetrics::new("any", "unmatched"),
@@ -182,7 +182,7 @@ pub(super) async fn observe(
         render(&mut response, *problem, &id);
     }
     if !response.headers().contains_key(INDEX_HEADER) {
-        let revision = observer.app.node().view().revision;
+        let revision = observer.api.node().view().revision;
         set_index(&mut response, revision);
     }
     let headers = response.headers_mut();

@@ -1,13 +1,15 @@
 //! Serves `/identity-providers`. Requires the role admin.
 
+use std::sync::Arc;
+
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::operation::{LinkAccounts, LinkedUsers};
 use regent_state::record::{self, ClientSecret};
 use regent_state::{Operation, Outcome, Permission};
 use regent_tls::Trust;
-use regent_types::provider as api;
-use regent_types::{ProviderName, Revision};
+use regent_types::{ProviderName, Revision, provider as api};
 use serde_json::Value;
 
 use super::users;
@@ -16,6 +18,7 @@ use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::query::{Name, NoQuery, Query, Read};
 use crate::api::{response, validate};
 use crate::request::{ReadRequest, WriteRequest};
+use crate::sign_in::Providers;
 use crate::sign_in::claims::{self, MAX_CLAIM_BYTES, members, rule_hash};
 use crate::sign_in::jwt::{Keys, unverified};
 use crate::sign_in::oidc::{self, DevicePoll};
@@ -122,21 +125,20 @@ pub(super) async fn delete(
     responses((status = 200, description = "The result, also a refusal", body = api::ProviderTest),
         (status = 202, description = "The user has not answered yet", body = api::DeviceLoginPending), WriteProblems))]
 pub(super) async fn test_provider(
+    State(providers): State<Arc<Providers>>,
     Name(name): Name<ProviderName>,
     Query(NoQuery {}): Query<NoQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let app = &request.app;
-    let view = request.app.read().await?;
+    let api = &request.api;
+    let view = request.api.read().await?;
     let state = &view.state;
-    let now = app.node().cluster_now();
+    let now = api.node().cluster_now();
     request
         .caller
         .revalidate(state, now)?
         .authorize(state, Permission::ManageProviders)?;
-    let provider = app
-        .providers()
-        .get(state, find::<record::IdentityProvider>(state, &name)?)?;
+    let provider = providers.get(state, find::<record::IdentityProvider>(state, &name)?)?;
     let spec = &provider.spec;
     let mut shown = Value::Null;
     let verified = match request.json()? {

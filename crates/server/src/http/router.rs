@@ -11,34 +11,35 @@ use futures::FutureExt as _;
 use regent_types::Code;
 use tower::Service as _;
 
+use super::handles::{Handles, Services};
 use super::observe::{RequestObserver, observe};
-use super::routes;
-use super::{console, lease_path};
+use super::{console, lease_path, routes};
+use crate::api::Api;
 use crate::api::error::{ApiError, Result, no_route};
-use crate::app::AppState;
 use crate::streams::browser::SessionPages;
 
 /// Answers all HTTP requests of a node.
 pub(crate) struct HttpService {
-    app: AppState,
+    api: Api,
     router: Router,
     browser: SessionPages,
 }
 
 impl HttpService {
-    pub(crate) fn new(app: AppState) -> Self {
+    pub(crate) fn new(services: Services) -> Self {
+        let api = services.gateway.api.clone();
+        let browser = SessionPages::new(&services.streams);
         // The document takes megabytes of memory, and few nodes are asked for it.
         let (routes, document) = routes().split_for_parts();
-        let observer = Arc::new(RequestObserver::new(&app, &document));
+        let observer = Arc::new(RequestObserver::new(&api, &document));
         drop(document);
         let router = routes
             .merge(console::routes())
             .fallback(no_route)
             .method_not_allowed_fallback(no_method)
             .layer(from_fn_with_state(observer, observe))
-            .with_state(app.clone());
-        let browser = SessionPages::new(&app);
-        Self { app, router, browser }
+            .with_state(Handles(Arc::new(services)));
+        Self { api, router, browser }
     }
 
     /// Answers a request. Requests to sessions bypass the router, which would change their paths and headers.
@@ -47,8 +48,8 @@ impl HttpService {
             lease_path::encode(&mut request);
             self.router.clone().call(request).map(IntoResponse::into_response)
         };
-        let api = |request| console::allow_other_members(&self.app, request, route);
-        self.browser.dispatch(request, api).await
+        let rest = |request| console::allow_other_members(&self.api, request, route);
+        self.browser.dispatch(request, rest).await
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use axum::Extension;
 use axum::body::Body;
+use axum::extract::State;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
@@ -22,7 +23,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio_util::io::ReaderStream;
 use utoipa::IntoParams;
 
-use super::event_limits::Streams;
+use super::event_limits::StreamLimiter;
 use super::homes::Owner;
 use super::save_status;
 use super::snapshots::{Selection, read};
@@ -32,9 +33,11 @@ use crate::api::query::{Name, Query, Read};
 use crate::api::response;
 use crate::api::slow_reader::SlowReader;
 use crate::auth::caller::AuthenticatedCaller;
+use crate::relay::broker::StreamBroker;
 use crate::request::{ReadRequest, WriteRequest};
+use crate::streams::Streams;
 
-static EXPORTS: Streams = Streams::new("exports").with_limit_each(4);
+static EXPORTS: StreamLimiter = StreamLimiter::new("exports").with_limit_each(4);
 const READ_BYTES: usize = 64 << 10;
 /// As `PATH_MAX` of Linux.
 const MAX_PATH_BYTES: usize = 4_096;
@@ -98,17 +101,20 @@ pub(super) async fn home_history(
     params(("name" = HomeName, Path, description = "Name of the home"), Part),
     responses((status = 200, description = "The entries", body = api::SavedFolder), ReadProblems))]
 pub(super) async fn list_saved_files(
+    State(streams): State<Streams>,
     Name(name): Name<HomeName>,
     Query(part): Query<Part>,
     request: WriteRequest,
 ) -> Result<Response> {
     let _permit = EXPORTS.open(&request.caller)?;
-    let stream = open(&request, name, part, ExportForm::Listing).await?.stream;
+    let stream = open(&streams.broker, &request, name, part, ExportForm::Listing)
+        .await?
+        .stream;
     let folder: api::SavedFolder =
         serde_json::from_slice(&read_answer(stream).await?).map_err(|_| broken())?;
     Ok(response::json(
         StatusCode::OK,
-        request.app.node().view().revision,
+        request.api.node().view().revision,
         &folder,
     ))
 }
@@ -122,6 +128,7 @@ pub(super) async fn list_saved_files(
     params(("name" = HomeName, Path, description = "Name of the home"), Part),
     responses((status = 200, description = "The tar archive", body = inline(Binary), content_type = "application/octet-stream"), ReadProblems))]
 pub(super) async fn export_home(
+    State(streams): State<Streams>,
     Name(name): Name<HomeName>,
     Query(part): Query<Part>,
     reader: Option<Extension<SlowReader>>,
@@ -137,17 +144,17 @@ pub(super) async fn export_home(
         home,
         skipped,
         stream,
-    } = open(&request, name, part, form).await?;
+    } = open(&streams.broker, &request, name, part, form).await?;
     let pieces = ReaderStream::with_capacity(stream, READ_BYTES).inspect(move |_| _ = &permit);
     reader.inspect(|reader| reader.allow());
-    let app = request.app.clone();
+    let api = request.api.clone();
     let caller = request.caller.clone();
     let pieces = pieces.map(move |piece| {
-        let state = &app.node().view().state;
-        let caller = caller.revalidate(state, app.node().cluster_now()).ok();
+        let state = &api.node().view().state;
+        let caller = caller.revalidate(state, api.node().cluster_now()).ok();
         let is_allowed =
             |(caller, home): (AuthenticatedCaller, &Arc<_>)| caller.may(state, Permission::ExportHome(home));
-        if caller.zip(state.home(&home)).is_some_and(is_allowed) && !app.stream_clients().is_cut_off() {
+        if caller.zip(state.home(&home)).is_some_and(is_allowed) && !streams.clients.is_cut_off() {
             piece
         } else {
             Err(io::Error::other("the access to the home may have been revoked"))
@@ -176,6 +183,7 @@ struct Opened<S> {
 
 /// Lets the agent of a home read a part of a save. Returns its stream once the output has begun.
 async fn open(
+    broker: &StreamBroker,
     request: &WriteRequest,
     name: HomeName,
     part: Part,
@@ -201,13 +209,13 @@ async fn open(
         form,
     };
     let job = request
-        .app
+        .api
         .node()
         .view()
         .state
         .job_with(&home, duty, Some(&save.repository));
     let agent = home.saves.jobs.reader.as_ref().unwrap_or(&home.saves.writer);
-    let mut stream = request.app.streams().open_export(agent, job).await?;
+    let mut stream = broker.open_export(agent, job).await?;
     if stream.read_u8().await.map_err(|_| broken())? == EXPORT_FOLLOWS {
         return Ok(Opened {
             home: home.saves.id,

@@ -98,7 +98,7 @@ pub(super) async fn set(
         let form = r#"must be {"value": "TEXT"}, with the type application/json"#;
         return Err(ApiError::field("body", form));
     };
-    let owner = owner(&request.app.node().view().state, &request.caller, query.scope)?;
+    let owner = owner(&request.api.node().view().state, &request.caller, query.scope)?;
     let operation = Operation::SetSecret(SetSecret {
         key: owner.key(&name),
         value: SecretValue(value),
@@ -119,7 +119,7 @@ pub(super) async fn delete(
     Query(query): Query<WriteQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let owner = owner(&request.app.node().view().state, &request.caller, query.scope)?;
+    let owner = owner(&request.api.node().view().state, &request.caller, query.scope)?;
     let done = request.propose(Operation::DeleteSecret(owner.key(&name))).await?;
     Ok(response::no_content(done.revision))
 }

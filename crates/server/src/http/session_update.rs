@@ -26,7 +26,7 @@ pub(super) async fn propose(
     validate::word("size", body.size.as_deref().unwrap_or_default())?;
     let resources = validate::resources("resources", &body.resources)?;
 
-    let view = request.app.read().await?;
+    let view = request.api.read().await?;
     let session = find::<Session>(&view.state, &action.name)?;
     request
         .caller

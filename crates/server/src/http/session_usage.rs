@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::Permission;
@@ -12,16 +13,17 @@ use regent_state::record::Session;
 use regent_types::observe::SessionUsage;
 use regent_types::{Code, SessionName};
 
-use super::event_limits::Streams;
+use super::event_limits::StreamLimiter;
 use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::ReadProblems;
 use crate::api::query::{Name, Query, Read};
 use crate::api::response;
+use crate::relay::broker::StreamBroker;
 use crate::relay::reasons::{agent_offline, describe};
 use crate::relay::usage;
 use crate::request::ReadRequest;
 
-static MEASUREMENTS: Streams = Streams::new("measurements in progress");
+static MEASUREMENTS: StreamLimiter = StreamLimiter::new("measurements in progress");
 
 /// Measure a session
 ///
@@ -31,11 +33,12 @@ static MEASUREMENTS: Streams = Streams::new("measurements in progress");
     params(("name" = SessionName, Path, description = "Session name"), Read),
     responses((status = 200, description = "The usage", body = SessionUsage), ReadProblems))]
 pub(super) async fn get(
+    State(broker): State<StreamBroker>,
     request: ReadRequest,
     Name(name): Name<SessionName>,
     Query(read): Query<Read>,
 ) -> Result<Response> {
-    let app = request.app();
+    let api = &request.api;
     // The state is not kept during the measurement.
     let (session, revision) = {
         let snapshot = request.view(read).await?;
@@ -45,13 +48,13 @@ pub(super) async fn get(
             let detail = format!("{}; only a running session can be measured", describe(session));
             return Err(ApiError::new(Code::WrongState, detail));
         }
-        let now = app.node().cluster_now();
+        let now = api.node().cluster_now();
         if let Some(offline) = agent_offline(snapshot.state(), session, now, Duration::ZERO) {
             return Err(offline.into());
         }
         (session.clone(), snapshot.revision())
     };
     let _permit = MEASUREMENTS.open(request.caller())?;
-    let usage = usage::measure(app.streams(), &session).await?;
+    let usage = usage::measure(&broker, &session).await?;
     Ok(response::json(StatusCode::OK, revision, &usage))
 }

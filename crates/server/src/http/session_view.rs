@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::stored_json;
 use super::users::names;
-use crate::app::AppState;
+use crate::api::Api;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::listed_ports;
 
@@ -321,7 +321,7 @@ pub(super) fn program(
 }
 
 /// Adds the ports, and the address for browsers, which depends on the domain of this node.
-pub(super) fn with_url(app: &AppState, record: &record::Session, mut shown: api::Session) -> api::Session {
+pub(super) fn with_url(api: &Api, record: &record::Session, mut shown: api::Session) -> api::Session {
     let serves = record.url.is_some()
         || matches!(
             record.state.kind(),
@@ -339,7 +339,7 @@ pub(super) fn with_url(app: &AppState, record: &record::Session, mut shown: api:
         app_protocol: port.app_protocol,
     });
     shown.ports = ports.collect();
-    let domain = app.browsers().session_domain();
+    let domain = api.browsers().session_domain();
     shown.status.url = if serves && has_pages && !record.state.is_final() {
         domain.map(|domain| domain.url(&record.name, None))
     } else {

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::wait::Wait;
-use crate::app::AppState;
+use crate::api::Api;
 use crate::replica::View;
 use crate::request::WriteRequest;
 
@@ -50,12 +50,12 @@ fn latest<'a>(state: &'a State, created: &Session) -> Option<&'a Arc<Session>> {
 
 /// Waits briefly for the stop that follows the exit of an exclusive session. A script that has just seen the exit can then use
 /// the name again.
-pub(super) async fn await_confirmed_end(app: &AppState, name: &SessionName) {
+pub(super) async fn await_confirmed_end(api: &Api, name: &SessionName) {
     /// A stop on Docker takes some hundred milliseconds.
     const TIMEOUT: Duration = Duration::from_secs(2);
-    let mut applied = app.node().applied();
+    let mut applied = api.node().applied();
     let confirmed = async {
-        while app.node().view().state.is_end_unconfirmed(name) && applied.changed().await.is_ok() {}
+        while api.node().view().state.is_end_unconfirmed(name) && applied.changed().await.is_ok() {}
     };
     // The operation is refused if the wait was not enough.
     let _ = tokio::time::timeout(TIMEOUT, confirmed).await;

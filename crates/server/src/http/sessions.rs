@@ -24,8 +24,7 @@ use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::paging::Page;
 use crate::api::query::{Consistency, Name, NoQuery, Query, Read};
-use crate::api::{response, validate};
-use crate::app::AppState;
+use crate::api::{Api, response, validate};
 use crate::ids;
 use crate::relay::listed_ports;
 use crate::request::{Committed, ReadRequest, ReadView, WriteRequest};
@@ -150,7 +149,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
         .into_iter()
         .map(|record| {
             let shown = view_in(state, &snapshot.caller, record, active.get(&record.name).copied());
-            let shown = with_url(request.app(), record, shown);
+            let shown = with_url(&request.api, record, shown);
             if query.shared { for_guest(shown) } else { shown }
         })
         .collect();
@@ -187,12 +186,12 @@ pub(super) async fn get(
         record,
         active.get(&name).copied(),
     );
-    let mut body = with_url(request.app(), record, shown);
+    let mut body = with_url(&request.api, record, shown);
     if is_guest {
         body = for_guest(body);
     } else {
         body.program = Some(program(snapshot.state(), &snapshot.caller, record));
-        body.next = next_action(request.app(), snapshot.state(), &snapshot.caller, record);
+        body.next = next_action(&request.api, snapshot.state(), &snapshot.caller, record);
     }
     Ok(response::record(
         StatusCode::OK,
@@ -253,7 +252,7 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
         },
         queue: body.when_full.map(|choice| choice == WhenFull::Queue),
     };
-    await_confirmed_end(&request.app, &operation.name).await;
+    await_confirmed_end(&request.api, &operation.name).await;
     for attempt in 0..ATTEMPTS {
         operation.manifest = custom
             .manifest(&request, &operation.template, attempt > 0)
@@ -272,7 +271,7 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
                 },
                 revision,
             )) => {
-                let view = request.app.node().view();
+                let view = request.api.node().view();
                 let is_own = view
                     .state
                     .session(&operation.name)
@@ -301,7 +300,7 @@ pub(super) async fn create(Query(query): Query<CreateQuery>, request: WriteReque
 
 /// Converts the rejection of a new session. Tells an operator how to install the programs of its template if an agent lacks them.
 fn with_installation(request: &WriteRequest, template: &TemplateName, rejection: Rejection) -> ApiError {
-    let state = &request.app.node().view().state;
+    let state = &request.api.node().view().state;
     let is_unplaced = matches!(rejection, Rejection::NoAgents(_));
     let error = ApiError::from(rejection);
     match state
@@ -323,14 +322,14 @@ async fn created_reply(request: &WriteRequest, done: &Committed, wait: Option<Wa
         && let Some((view, latest)) = settle(wait, request, created, done.revision).await
     {
         let body = with_url(
-            &request.app,
+            &request.api,
             &latest,
             view_in(&view.state, &request.caller, &latest, None),
         );
         let revision = view.revision.max(done.revision);
         return Ok(response::record(status, revision, latest.changed, &body));
     }
-    session_reply(&request.app, status, done)
+    session_reply(&request.api, status, done)
 }
 
 /// Update a session
@@ -367,7 +366,7 @@ pub(super) async fn patch(
         max_duration,
     };
     let done = request.propose(Operation::PatchSession(operation)).await?;
-    session_reply(&request.app, StatusCode::OK, &done)
+    session_reply(&request.api, StatusCode::OK, &done)
 }
 
 /// Delete a session
@@ -408,7 +407,7 @@ pub(super) async fn restart(
     if body.empty_home && body.from_save {
         return Err(ApiError::field("fromSave", "cannot be combined with emptyHome"));
     }
-    await_confirmed_end(&request.app, &name.0).await;
+    await_confirmed_end(&request.api, &name.0).await;
     if body.is_update() {
         let done = super::session_update::propose(&request, action(name.0, query.0.id), body).await?;
         return action_reply(&done);
@@ -459,7 +458,7 @@ async fn propose_action(
     match request.propose(operation(action(name.clone(), id))).await {
         Ok(done) => action_reply(&done),
         Err(error) if error.problem().code == Code::WrongState => {
-            Err(error.with_next(other_request(&request.app, &request.caller, &name)))
+            Err(error.with_next(other_request(&request.api, &request.caller, &name)))
         }
         Err(error) => Err(error),
     }
@@ -517,19 +516,19 @@ pub(super) async fn open(
 ) -> Result<Response> {
     let body: api::OpenSession = request.json_or_default()?;
     let session = session_of(
-        &request.app,
+        &request.api,
         &request.caller,
         &name,
         &regent_state::operation::SessionAccess::Link,
     )
     .await?;
     if session.state.is_final() {
-        return Err(ended(&request.app, &request.caller, &session));
+        return Err(ended(&request.api, &request.caller, &session));
     }
     let port = body.port.map(std::num::NonZeroU16::get);
     let port = port.or_else(|| listed_ports::first_offered(&session));
     listed_ports::for_browser(&session, port)?;
-    let Some((url, expires_at)) = entry_link(&request.app, &request.caller, &session, port) else {
+    let Some((url, expires_at)) = entry_link(&request.api, &request.caller, &session, port) else {
         return Err(ApiError::new(
             Code::WrongState,
             "this node has no domain for sessions; start it with --session-domain",
@@ -539,7 +538,7 @@ pub(super) async fn open(
         url,
         expires_at: Time(expires_at),
     };
-    let revision = request.app.node().view().revision;
+    let revision = request.api.node().view().revision;
     Ok(response::json(StatusCode::OK, revision, &link))
 }
 
@@ -554,10 +553,10 @@ pub(super) async fn heartbeat(
     Query(NoQuery {}): Query<NoQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let mut seen = request.app.node().view();
+    let mut seen = request.api.node().view();
     if seen.state.session(&name).is_none() {
         // It may have been created through another node, which this node has not applied yet.
-        seen = request.app.read().await?;
+        seen = request.api.read().await?;
     }
     let session = request.caller.session(&seen.state, &name)?;
     if session.state.is_final() {
@@ -566,7 +565,7 @@ pub(super) async fn heartbeat(
             format!("session {name} is {}", session.state.as_str()),
         ));
     }
-    request.app.leader().touch(vec![name]).await?;
+    request.api.leader().touch(vec![name]).await?;
     Ok(response::no_content(seen.revision))
 }
 
@@ -580,7 +579,7 @@ async fn last_activity(
     if !snapshot.ask_leader || names.is_empty() {
         return HashMap::new();
     }
-    match request.app().leader().last_activity(names).await {
+    match request.api.leader().last_activity(names).await {
         Ok(times) => names
             .iter()
             .cloned()
@@ -594,12 +593,12 @@ async fn last_activity(
     }
 }
 
-pub(super) fn session_reply(app: &AppState, status: StatusCode, done: &Committed) -> Result<Response> {
+pub(super) fn session_reply(api: &Api, status: StatusCode, done: &Committed) -> Result<Response> {
     let record = done.record::<record::Session>()?;
     Ok(response::record(
         status,
         done.revision,
         record.changed,
-        &with_url(app, record, view(record, None)),
+        &with_url(api, record, view(record, None)),
     ))
 }

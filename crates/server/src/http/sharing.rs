@@ -5,8 +5,7 @@ use axum::response::Response;
 use regent_state::Operation;
 use regent_state::limits::MAX_GROUP_NAME;
 use regent_state::record::Audience;
-use regent_types::SessionName;
-use regent_types::session as api;
+use regent_types::{SessionName, session as api};
 
 use super::sessions::session_reply;
 use crate::api::error::{ApiError, Result};
@@ -62,5 +61,5 @@ async fn propose(name: SessionName, request: &WriteRequest, is_shared: bool) -> 
             is_shared,
         })
         .await?;
-    session_reply(&request.app, StatusCode::OK, &done)
+    session_reply(&request.api, StatusCode::OK, &done)
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use axum::RequestExt as _;
-use axum::extract::{FromRequest, Request, State};
+use axum::extract::{FromRef, FromRequest, Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_state::operation::{RenewLogin, SignIn, VerifiedAccount};
@@ -20,13 +20,13 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::handles::{Handles, SignInHandles};
 use super::login::LOGIN_TTL_MS;
 use super::{console, users};
 use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::SignInProblems;
 use crate::api::query::{NoQuery, Query};
 use crate::api::{body, response};
-use crate::app::AppState;
 use crate::auth::caller::require_initialised;
 use crate::auth::login_limiter::LoginAttempt;
 use crate::auth::renewal_secret;
@@ -59,11 +59,11 @@ enum Flow {
     responses((status = 200, description = "The providers", body = api::SignInProviderList), SignInProblems))]
 pub(super) async fn providers(
     Query(NoQuery {}): Query<NoQuery>,
-    State(app): State<AppState>,
+    State(sign_in): State<SignInHandles>,
     ClientAddress(address): ClientAddress,
 ) -> Result<Response> {
-    app.providers().limiter.admit_request(address, Instant::now())?;
-    let view = app.node().view();
+    sign_in.providers.limiter.admit_request(address, Instant::now())?;
+    let view = sign_in.api.node().view();
     let providers = (view.state.providers().values())
         .filter(|record| settings(record).is_ok_and(|spec| spec.client_id.is_some()))
         .map(|record| api::SignInProvider {
@@ -88,10 +88,10 @@ pub(super) async fn jwt(
     Query(NoQuery {}): Query<NoQuery>,
     request: Anonymous<api::JwtLogin>,
 ) -> Result<Response> {
-    let app = &request.app;
+    let sign_in = &request.sign_in;
     let jwt = request.body.jwt.trim();
     let work = async {
-        let view = app.read().await?;
+        let view = sign_in.api.read().await?;
         require_initialised(&view.state)?;
         let claimed = unverified(jwt);
         let mut error = refused("the JWT is malformed, or no identity provider has its issuer");
@@ -101,10 +101,10 @@ pub(super) async fn jwt(
             if claimed["iss"] != record.issuer {
                 continue;
             }
-            let provider = app.providers().get(&view.state, record)?;
+            let provider = sign_in.providers.get(&view.state, record)?;
             let claims = provider.verify(jwt, &provider.spec.audiences).await;
             match claims.map(|claims| account(&view.state, &provider, &claims)) {
-                Ok(Ok(account)) => return issue(app, account, Flow::Jwt).await,
+                Ok(Ok(account)) => return issue(sign_in, account, Flow::Jwt).await,
                 Ok(Err(refusal)) => of_account = Some(refusal),
                 Err(refusal) => error = refusal,
             }
@@ -124,12 +124,16 @@ pub(super) async fn begin(
     Query(NoQuery {}): Query<NoQuery>,
     request: Anonymous<api::BeginOidcLogin>,
 ) -> Result<Response> {
-    let app = &request.app;
+    let sign_in = &request.sign_in;
     let body = &request.body;
     request.admit()?;
-    let provider = for_console(app, &body.provider, &body.origin).await?;
-    let login = oidc::begin(&provider, &body.origin, app.node().cluster_now()).await?;
-    Ok(response::json(StatusCode::OK, app.node().view().revision, &login))
+    let provider = for_console(sign_in, &body.provider, &body.origin).await?;
+    let login = oidc::begin(&provider, &body.origin, sign_in.api.node().cluster_now()).await?;
+    Ok(response::json(
+        StatusCode::OK,
+        sign_in.api.node().view().revision,
+        &login,
+    ))
 }
 
 /// Finish a sign-in in a browser
@@ -142,19 +146,19 @@ pub(super) async fn finish(
     Query(NoQuery {}): Query<NoQuery>,
     request: Anonymous<api::FinishOidcLogin>,
 ) -> Result<Response> {
-    let app = &request.app;
+    let sign_in = &request.sign_in;
     let flow = &request.body;
     let work = async {
-        let provider = for_console(app, &flow.provider, &flow.origin).await?;
-        let claims = oidc::finish(&provider, flow, app.node().cluster_now()).await?;
+        let provider = for_console(sign_in, &flow.provider, &flow.origin).await?;
+        let claims = oidc::finish(&provider, flow, sign_in.api.node().cluster_now()).await?;
         // The cluster rejects a known key with another body.
         let hash = ids::secret_hash(&format!("sign-in {}", flow.verifier));
         let once = Idempotency {
             key: std::array::from_fn(|n| hash[n]),
             body: rand::random(),
         };
-        let account = account_of_person(app, &provider, &claims).await?;
-        issue(app, account, Flow::Code(once)).await
+        let account = account_of_person(sign_in, &provider, &claims).await?;
+        issue(sign_in, account, Flow::Code(once)).await
     };
     request.limited(&flow.verifier, work).await
 }
@@ -169,17 +173,21 @@ pub(super) async fn begin_device(
     Query(NoQuery {}): Query<NoQuery>,
     request: Anonymous<api::BeginDeviceLogin>,
 ) -> Result<Response> {
-    let app = &request.app;
+    let sign_in = &request.sign_in;
     let name = &request.body.provider;
     request.admit()?;
-    let provider = by_name(app, name).await?;
+    let provider = by_name(sign_in, name).await?;
     // The provider stores the codes.
-    app.providers().limiter.admit(
+    sign_in.providers.limiter.admit(
         ids::secret_hash(&format!("device {:?}", request.address)),
         Instant::now(),
     )?;
     let login = oidc::begin_device(&provider).await?;
-    Ok(response::json(StatusCode::OK, app.node().view().revision, &login))
+    Ok(response::json(
+        StatusCode::OK,
+        sign_in.api.node().view().revision,
+        &login,
+    ))
 }
 
 /// Poll a sign-in for a device
@@ -193,11 +201,11 @@ pub(super) async fn poll_device(
     Query(NoQuery {}): Query<NoQuery>,
     request: Anonymous<api::PollDeviceLogin>,
 ) -> Result<Response> {
-    let app = &request.app;
+    let sign_in = &request.sign_in;
     let body = &request.body;
     let work = async {
-        let provider = by_name(app, &body.provider).await?;
-        app.providers().limiter.admit(
+        let provider = by_name(sign_in, &body.provider).await?;
+        sign_in.providers.limiter.admit(
             ids::secret_hash(&format!("poll {}", body.device_code)),
             Instant::now(),
         )?;
@@ -206,12 +214,12 @@ pub(super) async fn poll_device(
                 claims,
                 refresh_token,
             }) => {
-                let account = account_of_person(app, &provider, &claims).await?;
-                issue(app, account, Flow::Device { refresh_token }).await
+                let account = account_of_person(sign_in, &provider, &claims).await?;
+                issue(sign_in, account, Flow::Device { refresh_token }).await
             }
             DevicePoll::Pending(pending) => Ok(response::json(
                 StatusCode::ACCEPTED,
-                app.node().view().revision,
+                sign_in.api.node().view().revision,
                 &pending,
             )),
         }
@@ -230,41 +238,49 @@ pub(super) async fn renew_login(
     Query(NoQuery {}): Query<NoQuery>,
     request: Anonymous<auth::RenewLogin>,
 ) -> Result<Response> {
-    let work = renew(&request.app, &request.body);
+    let work = renew(&request.sign_in, &request.body);
     request.limited(&request.body.renewal_secret, work).await
 }
 
-async fn renew(app: &AppState, body: &auth::RenewLogin) -> Result<Response> {
+async fn renew(sign_in: &SignInHandles, body: &auth::RenewLogin) -> Result<Response> {
     let ended = || refused("the login has ended, or the renewal secret is wrong");
-    let view = app.read().await?;
+    let view = sign_in.api.read().await?;
     let state = &view.state;
     require_initialised(state)?;
     let token = state
         .token_by_hash(&ids::secret_hash(&body.token))
         .ok_or_else(ended)?;
-    let key = token.renewal_key_at(app.node().cluster_now()).ok_or_else(ended)?;
+    let key = token
+        .renewal_key_at(sign_in.api.node().cluster_now())
+        .ok_or_else(ended)?;
     let mut refresh_token = renewal_secret::open(key, &body.renewal_secret).ok_or_else(ended)?;
     let Subject::User(name) = &token.subject else {
         return Err(ended());
     };
     if body.stop {
-        let proposed = app.propose_own(Operation::EndRenewal(token.id.clone())).await?;
+        let proposed = sign_in
+            .api
+            .propose_own(Operation::EndRenewal(token.id.clone()))
+            .await?;
         let done = Committed::from_proposal(proposed).map_err(|(rejection, _)| rejection)?;
-        return login_response(app, &done, body.token.clone(), "").await;
+        return login_response(sign_in, &done, body.token.clone(), "").await;
     }
     let identity = ids::secret_hash(&format!("renewal {name}"));
-    app.providers().limiter.admit(identity, Instant::now())?;
+    sign_in.providers.limiter.admit(identity, Instant::now())?;
 
     let mut verified = None;
     let user = find::<record::User>(state, name)?;
     if let Some(account) = &user.account {
-        let provider = by_name(app, &account.provider).await?;
+        let provider = by_name(sign_in, &account.provider).await?;
         let Some(grant) = oidc::refresh(&provider, &refresh_token).await? else {
             // The login keeps its expiry: providers give the same answer for a refresh token that is merely old.
-            app.propose_own(Operation::EndRenewal(token.id.clone())).await?;
+            sign_in
+                .api
+                .propose_own(Operation::EndRenewal(token.id.clone()))
+                .await?;
             return Err(refused(format!("provider {} refused the renewal", provider.name)));
         };
-        let mut renewed = account_of_person(app, &provider, &grant.claims).await?;
+        let mut renewed = account_of_person(sign_in, &provider, &grant.claims).await?;
         // A refreshed ID token can have fewer claims than the first one, so that a later rule applies.
         if !are_conclusive(&provider.spec, &grant.claims) {
             if renewed.raises_role_of(user) {
@@ -281,24 +297,24 @@ async fn renew(app: &AppState, body: &auth::RenewLogin) -> Result<Response> {
         verified,
         ttl_ms: LOGIN_TTL_MS,
     }));
-    let done =
-        Committed::from_proposal(app.propose_own(operation).await?).map_err(|(rejection, _)| rejection)?;
-    login_response(app, &done, body.token.clone(), &refresh_token).await
+    let done = Committed::from_proposal(sign_in.api.propose_own(operation).await?)
+        .map_err(|(rejection, _)| rejection)?;
+    login_response(sign_in, &done, body.token.clone(), &refresh_token).await
 }
 
-async fn by_name(app: &AppState, name: &ProviderName) -> Result<Arc<Provider>> {
-    let view = app.read().await?;
+async fn by_name(sign_in: &SignInHandles, name: &ProviderName) -> Result<Arc<Provider>> {
+    let view = sign_in.api.read().await?;
     require_initialised(&view.state)?;
     let record = find::<record::IdentityProvider>(&view.state, name)?;
-    app.providers().get(&view.state, record)
+    sign_in.providers.get(&view.state, record)
 }
 
 /// Returns the provider if it may return browsers to this origin.
-async fn for_console(app: &AppState, name: &ProviderName, origin: &str) -> Result<Arc<Provider>> {
-    let provider = by_name(app, name).await?;
-    let public = app.browsers().console_url();
+async fn for_console(sign_in: &SignInHandles, name: &ProviderName, origin: &str) -> Result<Arc<Provider>> {
+    let provider = by_name(sign_in, name).await?;
+    let public = sign_in.api.browsers().console_url();
     let public = public.as_deref().map(|url| url.trim_end_matches('/'));
-    if public == Some(origin) || console::is_member(app, origin) {
+    if public == Some(origin) || console::is_member(&sign_in.api, origin) {
         return Ok(provider);
     }
     let message = "must be the URL of a member, or the --console-url of the node or the cluster; open the console there";
@@ -308,26 +324,30 @@ async fn for_console(app: &AppState, name: &ProviderName, origin: &str) -> Resul
 /// Returns the account of claims that the provider has just sent. If no rule admits it, its earlier logins end.
 ///
 /// Not for JWTs of jobs: those may be old, and a job that no rule admits can share its subject with others.
-async fn account_of_person(app: &AppState, provider: &Provider, claims: &Value) -> Result<VerifiedAccount> {
-    let view = app.node().view();
+async fn account_of_person(
+    sign_in: &SignInHandles,
+    provider: &Provider,
+    claims: &Value,
+) -> Result<VerifiedAccount> {
+    let view = sign_in.api.node().view();
     if let Some(refusal) = sign_out(provider, claims).filter(|refusal| refusal.user(&view.state).is_some()) {
         let request = regent_state::Request {
-            caller: Caller::Node(app.id()),
+            caller: Caller::Node(sign_in.api.id()),
             idempotency: None,
             operation: Operation::SignOut(refusal),
         };
-        Committed::from_proposal(app.propose(request).await?).map_err(|(rejection, _)| rejection)?;
+        Committed::from_proposal(sign_in.api.propose(request).await?).map_err(|(rejection, _)| rejection)?;
     }
     account(&view.state, provider, claims)
 }
 
 /// Creates or updates the user of a verified account, and returns its new token.
-async fn issue(app: &AppState, verified: VerifiedAccount, flow: Flow) -> Result<Response> {
+async fn issue(sign_in: &SignInHandles, verified: VerifiedAccount, flow: Flow) -> Result<Response> {
     let identity = ids::secret_hash(&format!(
         "account {} {}",
         verified.account.provider, verified.account.subject
     ));
-    app.providers().limiter.admit(identity, Instant::now())?;
+    sign_in.providers.limiter.admit(identity, Instant::now())?;
     let mut ttl_ms = LOGIN_TTL_MS;
     let mut idempotency = None;
     let mut refresh_token = None;
@@ -344,8 +364,9 @@ async fn issue(app: &AppState, verified: VerifiedAccount, flow: Flow) -> Result<
         ttl_ms,
         renewal_key: refresh_token.is_some().then(|| RenewalKey(ids::random())),
     }));
-    let caller = Caller::Node(app.id());
-    let proposed = app
+    let caller = Caller::Node(sign_in.api.id());
+    let proposed = sign_in
+        .api
         .propose(regent_state::Request {
             caller,
             idempotency,
@@ -357,12 +378,12 @@ async fn issue(app: &AppState, verified: VerifiedAccount, flow: Flow) -> Result<
         Rejection::IdempotencyKeyReused => refused("this sign-in was finished already; sign in again"),
         other => other.into(),
     })?;
-    login_response(app, &done, secret, &refresh_token.unwrap_or_default()).await
+    login_response(sign_in, &done, secret, &refresh_token.unwrap_or_default()).await
 }
 
 /// Answers with the token that an operation has created or renewed.
 async fn login_response(
-    app: &AppState,
+    sign_in: &SignInHandles,
     done: &Committed,
     secret: String,
     refresh_token: &str,
@@ -372,7 +393,7 @@ async fn login_response(
         return Err(done.unexpected());
     };
     // A follower may not have applied the new user yet.
-    let seen = app.read().await?;
+    let seen = sign_in.api.read().await?;
     let body = LoginResponse {
         token: secret,
         expires_at: expires_at.into(),
@@ -386,19 +407,20 @@ async fn login_response(
 
 /// A request without a token, with its parsed body.
 pub(super) struct Anonymous<T> {
-    app: AppState,
+    sign_in: SignInHandles,
     address: Option<IpAddr>,
     body: T,
 }
 
-impl<T: Serialize + DeserializeOwned> FromRequest<AppState> for Anonymous<T> {
+impl<T: Serialize + DeserializeOwned> FromRequest<Handles> for Anonymous<T> {
     type Rejection = ApiError;
 
-    async fn from_request(mut request: Request, app: &AppState) -> Result<Self> {
-        let proxies = &app.options().trusted_proxies;
-        let ClientAddress(address) = request.extract_parts_with_state(app).await?;
+    async fn from_request(mut request: Request, handles: &Handles) -> Result<Self> {
+        let sign_in = SignInHandles::from_ref(handles);
+        let proxies = &sign_in.api.options().trusted_proxies;
+        let ClientAddress(address) = request.extract_parts_with_state(handles).await?;
         Ok(Self {
-            app: app.clone(),
+            sign_in: sign_in.clone(),
             address,
             body: body::read_anonymous(proxies, request).await?,
         })
@@ -408,8 +430,8 @@ impl<T: Serialize + DeserializeOwned> FromRequest<AppState> for Anonymous<T> {
 impl<T> Anonymous<T> {
     /// Counts the request, or answers 429 if its address has sent too many.
     fn admit(&self) -> Result<()> {
-        self.app
-            .providers()
+        self.sign_in
+            .providers
             .limiter
             .admit_request(self.address, Instant::now())
     }
@@ -418,8 +440,8 @@ impl<T> Anonymous<T> {
     fn attempt(&self, credential: &str) -> Result<LoginAttempt<'_>> {
         // JWTs of one provider begin with the same text, and the limiter truncates names.
         let hash = ids::secret_hash(credential).escape_ascii().to_string();
-        self.app
-            .providers()
+        self.sign_in
+            .providers
             .limiter
             .begin(&hash, self.address, Instant::now())
     }

@@ -148,7 +148,7 @@ pub(super) async fn home_key(
     request: WriteRequest,
 ) -> Result<Response> {
     let (home, save) = read(&request, name, selection, "read its key").await?;
-    let view = request.app.node().view();
+    let view = request.api.node().view();
     let repository = view.state.require::<record::Repository>(&save.repository)?;
     if !repository.is_of(home.saves.id) {
         let why = "this save is in the repository of the home from which it was copied; run a session in the copy first, or export it";
@@ -196,7 +196,7 @@ pub(super) async fn read(
         ))
         .await?;
     let home = request
-        .app
+        .api
         .read()
         .await?
         .state
@@ -217,7 +217,7 @@ async fn respond(
         .await?;
     // The write is committed, so a failure must not look as if it were not.
     let view = request
-        .app
+        .api
         .read()
         .await
         .map_err(|error| ApiError::new(Code::OutcomeUnknown, error.to_string()))?;

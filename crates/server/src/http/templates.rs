@@ -18,12 +18,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use regent_state::limits::{MAX_TEXT, MIN_SAVE_INTERVAL_MS};
 use regent_state::operation::PutTemplate;
-use regent_state::record::Timestamp;
-use regent_state::{Operation, Permission, RecordKind, Rejection, State, record};
+use regent_state::record::{self, Timestamp};
+use regent_state::{Operation, Permission, RecordKind, Rejection, State};
 use regent_types::image::ImageReference;
 use regent_types::session::{HostLostPolicy, RestartPolicy, WhenFull};
-use regent_types::template::HealthCheck;
-use regent_types::template::{self as api, Manifest, Network};
+use regent_types::template::{self as api, HealthCheck, Manifest, Network};
 use regent_types::{Revision, TemplateName};
 use serde::Deserialize;
 use serde_json::Value;
@@ -266,8 +265,8 @@ async fn put_manifest(
         body.ok_or_else(|| ApiError::internal("the stored manifest cannot be parsed"))
     };
     if dry_run {
-        let current = request.app.read().await?;
-        let now = request.app.node().cluster_now();
+        let current = request.api.read().await?;
+        let now = request.api.node().cluster_now();
         request
             .caller
             .revalidate(&current.state, now)?

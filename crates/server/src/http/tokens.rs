@@ -10,8 +10,7 @@ use regent_state::operation::CreateToken;
 use regent_state::record::{self, JoinScope, Subject};
 use regent_state::{Operation, Permission, State};
 use regent_tls::{JoinToken, MachineRole};
-use regent_types::auth as api;
-use regent_types::{AgentId, Revision, Time, TokenId, UserName};
+use regent_types::{AgentId, Revision, Time, TokenId, UserName, auth as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -20,8 +19,7 @@ use crate::api::error::{ApiError, Result};
 use crate::api::openapi::{ReadProblems, WriteProblems};
 use crate::api::paging::{Page, contains};
 use crate::api::query::{Consistency, Name, NoQuery, Query, Read};
-use crate::api::{response, validate};
-use crate::app::AppState;
+use crate::api::{Api, response, validate};
 use crate::ids;
 use crate::request::{Committed, ReadRequest, WriteRequest};
 
@@ -131,7 +129,7 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
         renewal_key: None,
     };
     let done = request.propose(Operation::CreateToken(operation)).await?;
-    created_reply(&request.app, &done, secret)
+    created_reply(&request.api, &done, secret)
 }
 
 fn join_scope(text: &str, uses: u32) -> Result<JoinScope> {
@@ -170,31 +168,31 @@ pub(super) async fn delete(
 
 /// Returns the response with a new token and its secret. A retry with the same idempotency key omits the
 /// secret: the cluster stores the hash of the first one, and this one was generated for the retry.
-pub(super) fn created_reply(app: &AppState, done: &Committed, secret: String) -> Result<Response> {
+pub(super) fn created_reply(api: &Api, done: &Committed, secret: String) -> Result<Response> {
     let record = done.record::<record::ApiToken>()?;
-    let latest = app.node().view();
+    let latest = api.node().view();
     let mut body = view(record, &latest.state);
     if !done.replayed {
-        body.machine_token = machine_token(app, &record.subject, &secret);
+        body.machine_token = machine_token(api, &record.subject, &secret);
         body.token = Some(secret);
     }
     Ok(response::json(StatusCode::CREATED, done.revision, &body))
 }
 
-fn machine_token(app: &AppState, subject: &Subject, secret: &str) -> Option<String> {
+fn machine_token(api: &Api, subject: &Subject, secret: &str) -> Option<String> {
     let role = match subject {
         Subject::Join(JoinScope::Node | JoinScope::ReplacingNode(_)) => MachineRole::Node,
         Subject::Join(JoinScope::Agent { .. } | JoinScope::ReplacingAgent(_)) => MachineRole::Agent,
         Subject::Join(JoinScope::Console) | Subject::User(_) | Subject::Agent(_) => return None,
     };
-    let members = app.node().status().members.into_iter();
+    let members = api.node().status().members.into_iter();
     let token = JoinToken {
         role,
         urls: members
             .filter(|member| member.reachable)
             .map(|member| member.http)
             .collect(),
-        ca_hash: regent_tls::fingerprint(&app.options().keyring()?.ca.certificate),
+        ca_hash: regent_tls::fingerprint(&api.options().keyring()?.ca.certificate),
         secret: secret.to_owned(),
     };
     Some(token.encode())

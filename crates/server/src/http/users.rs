@@ -8,8 +8,7 @@ use regent_state::operation::CreateUser;
 use regent_state::record::{self, Role};
 use regent_state::{Operation, Permission};
 use regent_types::agent::AllocatedResources;
-use regent_types::auth as api;
-use regent_types::{Cpu, Memory, Principal, UserName};
+use regent_types::{Cpu, Memory, Principal, UserName, auth as api};
 
 use crate::api::error::{ApiError, Result, find};
 use crate::api::openapi::{ReadProblems, WriteProblems};
@@ -116,7 +115,7 @@ pub(super) async fn set_password(
     let body: api::SetPassword = request.json()?;
     check_password(&body.password)?;
     let caller = &request.caller;
-    let view = request.app.read().await?;
+    let view = request.api.read().await?;
     caller.authorize(&view.state, Permission::SetPassword(&name))?;
     let user = find::<record::User>(&view.state, &name)?;
     if caller.principal == Principal::User(name.clone()) {

@@ -8,12 +8,12 @@ use regent_state::State;
 use regent_types::Revision;
 use regent_types::duration::HumanDuration;
 
-use super::event_limits::{Permit, Streams};
+use super::event_limits::{Permit, StreamLimiter};
 use crate::api::error::{ApiError, Result};
 use crate::auth::caller::AuthenticatedCaller;
 use crate::request::{ReadView, WriteRequest};
 
-static WAITING: Streams = Streams::new("requests that wait for a session or a command");
+static WAITING: StreamLimiter = StreamLimiter::new("requests that wait for a session or a command");
 /// Maximum of `wait`. Long enough for the pull of an image.
 const MAX_WAIT: HumanDuration = HumanDuration(300_000);
 
@@ -44,25 +44,25 @@ impl Wait {
         revision: Revision,
         is_settled: &(dyn Fn(&State) -> bool + Sync),
     ) -> Option<ReadView> {
-        let app = &request.app;
-        let mut applied = app.node().applied();
+        let api = &request.api;
+        let mut applied = api.node().applied();
         let is_over = || {
-            let view = app.node().view();
+            let view = api.node().view();
             view.revision >= revision && is_settled(&view.state)
         };
         tokio::select! {
             () = async { while !is_over() && applied.changed().await.is_ok() {} } => {}
             () = tokio::time::sleep(self.timeout) => {}
-            () = app.stopping().cancelled() => {}
+            () = api.stopping().cancelled() => {}
         }
 
-        let view = app.node().view();
+        let view = api.node().view();
         if view.revision < revision {
             return None;
         }
         let caller = request
             .caller
-            .revalidate(&view.state, app.node().cluster_now())
+            .revalidate(&view.state, api.node().cluster_now())
             .ok()?;
         Some(ReadView {
             view,

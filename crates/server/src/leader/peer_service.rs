@@ -19,7 +19,6 @@ use super::service::LeaderService;
 use crate::agents::registry::ConnectionRegistry;
 use crate::agents::waiting_streams::WaitingStreams;
 use crate::problems::NodeProblems;
-use crate::stores::{HomeStore, remote};
 
 /// Timeout for handling one request of another node. The caller retries after that.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,6 +29,9 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// previous connection.
 pub(super) const AGENT_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Returns the handler of a stream if its header asks for a file in this node's store.
+pub(crate) type FileStreams = Box<dyn Fn(&[u8]) -> Option<StreamHandler> + Send + Sync>;
+
 /// Handles requests of this node and of others.
 pub(crate) struct RequestHandler {
     leader: Arc<LeaderService>,
@@ -37,7 +39,7 @@ pub(crate) struct RequestHandler {
     streams: WaitingStreams,
     /// `None` for a simulated node, whose disk is in memory.
     data_dir: Option<PathBuf>,
-    home_store: Option<Arc<HomeStore>>,
+    files: FileStreams,
     problems: NodeProblems,
 }
 
@@ -47,7 +49,7 @@ impl RequestHandler {
         registry: ConnectionRegistry,
         streams: WaitingStreams,
         data_dir: Option<PathBuf>,
-        home_store: Option<Arc<HomeStore>>,
+        files: FileStreams,
         problems: NodeProblems,
     ) -> Self {
         Self {
@@ -55,7 +57,7 @@ impl RequestHandler {
             registry,
             streams,
             data_dir,
-            home_store,
+            files,
             problems,
         }
     }
@@ -135,11 +137,7 @@ impl PeerService for RequestHandler {
     }
 
     fn accept_stream(&self, header: Bytes) -> Result<StreamHandler, String> {
-        if let Some(handler) = self
-            .home_store
-            .as_ref()
-            .and_then(|store| remote::accept(store, &header))
-        {
+        if let Some(handler) = (self.files)(&header) {
             return Ok(handler);
         }
         let refuse = |problem: Problem| serde_json::to_string(&problem).unwrap_or_default();

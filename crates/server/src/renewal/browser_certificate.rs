@@ -8,7 +8,7 @@ use regent_types::keys::CertificateWithKey;
 use tokio::time::sleep;
 
 use super::{CHECK_INTERVAL, acme};
-use crate::app::AppState;
+use crate::api::Api;
 use crate::browser_access::{BrowserNames, needs_order};
 use crate::cluster::wall_now;
 
@@ -18,7 +18,7 @@ const MAX_ERROR_CHARS: usize = 600;
 const MAX_RECORD_ATTEMPTS: usize = 6;
 
 /// Runs until it is dropped.
-pub(super) async fn run(app: &AppState) {
+pub(super) async fn run(api: &Api) {
     loop {
         sleep(CHECK_INTERVAL).await;
         let Some(BrowserAccess {
@@ -26,11 +26,11 @@ pub(super) async fn run(app: &AppState) {
             mut issuer_key,
             order: Some(order),
             ..
-        }) = begin_if_due(app).await
+        }) = begin_if_due(api).await
         else {
             continue;
         };
-        let result = obtain(app, &settings, &mut issuer_key).await;
+        let result = obtain(api, &settings, &mut issuer_key).await;
         match &result {
             Ok(_) => tracing::info!("got a new certificate for browsers"),
             Err(error) => tracing::warn!(
@@ -42,10 +42,10 @@ pub(super) async fn run(app: &AppState) {
         let finish = Operation::FinishOrder(FinishOrder {
             id: order.id,
             issuer_key,
-            result: result.map_err(|error| format!("node {}: {error:.MAX_ERROR_CHARS$}", app.id())),
+            result: result.map_err(|error| format!("node {}: {error:.MAX_ERROR_CHARS$}", api.id())),
         });
         for _ in 0..MAX_RECORD_ATTEMPTS {
-            if app.propose_own(finish.clone()).await.is_ok() {
+            if api.propose_own(finish.clone()).await.is_ok() {
                 break;
             }
             sleep(CHECK_INTERVAL).await;
@@ -54,18 +54,18 @@ pub(super) async fn run(app: &AppState) {
 }
 
 /// Returns the settings with the new order.
-async fn begin_if_due(app: &AppState) -> Option<BrowserAccess> {
+async fn begin_if_due(api: &Api) -> Option<BrowserAccess> {
     let wall_ms = wall_now().0;
     let is_due = |access: &BrowserAccess| access.may_order(wall_ms) && needs_order(access);
-    let leads = app.node().leadership().borrow().own.is_some();
+    let leads = api.node().leadership().borrow().own.is_some();
     // Check again with the quorum, because a new leader may not have applied the last certificate yet.
     if !leads
-        || !is_due(app.node().view().state.browser_access()?)
-        || !is_due(app.read().await.ok()?.state.browser_access()?)
+        || !is_due(api.node().view().state.browser_access()?)
+        || !is_due(api.read().await.ok()?.state.browser_access()?)
     {
         return None;
     }
-    let outcome = app
+    let outcome = api
         .propose_own(Operation::BeginOrder { wall_ms })
         .await
         .ok()?
@@ -76,7 +76,7 @@ async fn begin_if_due(app: &AppState) -> Option<BrowserAccess> {
 
 /// Returns a checked certificate. Creates the `issuer_key` if there is none.
 async fn obtain(
-    app: &AppState,
+    api: &Api,
     settings: &BrowserSettings,
     issuer_key: &mut Option<IssuerKey>,
 ) -> Result<CertificateWithKey, String> {
@@ -84,7 +84,7 @@ async fn obtain(
     let certificate = match &settings.source {
         CertificateSource::Trial => sign_for_trial(&names, issuer_key).map_err(|error| error.to_string())?,
         CertificateSource::Acme(service) => {
-            let hook = acme::DnsHook::of(app.options())?;
+            let hook = acme::DnsHook::of(api.options())?;
             acme::order(service, &hook, &names, issuer_key).await?
         }
         CertificateSource::External | CertificateSource::Own(_) => {

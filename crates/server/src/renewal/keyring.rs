@@ -7,23 +7,24 @@ use regent_tls::Credentials;
 use regent_types::keys::Keyring;
 
 use super::{CHECK_INTERVAL, in_data_folder};
-use crate::app::AppState;
+use crate::agents::registry::ConnectionRegistry;
+use crate::api::Api;
 use crate::key_files;
-use crate::problems::ProblemCode;
+use crate::problems::{NodeProblems, ProblemCode};
 use crate::recovery::encryption;
 
 /// Runs until it is dropped. Returns at once if the node does not issue its own certificate.
-pub(super) async fn run(app: &AppState) {
-    while let Some(tls) = &app.options().tls
+pub(super) async fn run(api: &Api, problems: &NodeProblems, registry: &ConnectionRegistry) {
+    while let Some(tls) = &api.options().tls
         && let Some(own) = tls.keyring()
     {
-        let logged = app.node().view().state.keyring().cloned();
+        let logged = api.node().view().state.keyring().cloned();
         if let Some(newer) = logged.filter(|logged| logged.is_newer_than(&own)) {
-            let error = adopt(app, tls, &own, newer).await.err();
+            let error = adopt(api, registry, tls, &own, newer).await.err();
             let message = error.map(|error| format!("it cannot use the new keys: {error}"));
-            app.node_problems().set(ProblemCode::KeysNotStored, message);
-        } else if let Some(operation) = next_operation(app, &own)
-            && let Err(error) = app.propose_own(operation).await
+            problems.set(ProblemCode::KeysNotStored, message);
+        } else if let Some(operation) = next_operation(api, &own)
+            && let Err(error) = api.propose_own(operation).await
         {
             tracing::debug!(%error, "failed to record the keyring of this node; retrying");
         }
@@ -31,9 +32,15 @@ pub(super) async fn run(app: &AppState) {
     }
 }
 
-async fn adopt(app: &AppState, tls: &Credentials, old: &Keyring, new: Keyring) -> Result<(), String> {
+async fn adopt(
+    api: &Api,
+    registry: &ConnectionRegistry,
+    tls: &Credentials,
+    old: &Keyring,
+    new: Keyring,
+) -> Result<(), String> {
     let generation = new.generation;
-    let stored = in_data_folder(app, move |data| {
+    let stored = in_data_folder(api, move |data| {
         key_files::write_keyring(data, &new).map(|()| new)
     })
     .await;
@@ -41,24 +48,23 @@ async fn adopt(app: &AppState, tls: &Credentials, old: &Keyring, new: Keyring) -
         .map_err(|error| error.to_string())?;
     if generation != old.generation {
         // The agents reconnect and keep their leases. They then fetch the new CA, and get new keys for their connections.
-        app.registry()
-            .close_all("the keys of the cluster were rotated; connect again");
+        registry.close_all("the keys of the cluster were rotated; connect again");
         tracing::info!(generation, "using the new keys of the cluster");
     }
     Ok(())
 }
 
-fn next_operation(app: &AppState, own: &Keyring) -> Option<Operation> {
-    let view = app.node().view();
+fn next_operation(api: &Api, own: &Keyring) -> Option<Operation> {
+    let view = api.node().view();
     view.state.cluster_id()?;
     let Some(logged) = view.state.keyring() else {
         return Some(Operation::SetFirstKeyring(own.clone(), encryption::new_key()));
     };
     // The list is empty if the last member in it was removed. Another confirmation then ends the rotation.
     let awaited = view.state.members_without_keyring();
-    if logged.is_rotating && (awaited.contains(&app.id()) || awaited.is_empty()) {
+    if logged.is_rotating && (awaited.contains(&api.id()) || awaited.is_empty()) {
         return Some(Operation::ConfirmKeyring {
-            node: app.id(),
+            node: api.id(),
             generation: own.generation,
         });
     }

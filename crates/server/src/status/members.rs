@@ -6,29 +6,29 @@ use regent_raft::{Alarm, ClusterStatus, Health, MemberStatus};
 use regent_state::State;
 use regent_types::NodeId;
 
-use crate::app::AppState;
+use super::Monitor;
 use crate::leader::node_info::NodeInfo;
 use crate::problems::{Finding, ProblemCode, Readers};
 
 /// Free space that suffices on a disk of any size. Smaller disks need a tenth.
 const ENOUGH_FREE_BYTES: u64 = 10 << 30;
 
-pub(super) fn find(app: &AppState, state: &State) -> Vec<Finding> {
-    let status = app.node().status();
+pub(super) fn find(monitor: &Monitor, state: &State) -> Vec<Finding> {
+    let status = monitor.node().status();
     let mut found = Vec::from_iter(of_quorum(&status));
     found.extend(of_this_node(&status, state));
     found.extend(status.alarms.iter().map(of_alarm));
-    found.extend(mixed_versions(app, &status));
+    found.extend(mixed_versions(monitor, &status));
     for member in &status.members {
-        found.extend(absence(app, state, member));
-        found.extend(change_of_membership(state, member, app.node().cluster_now()));
+        found.extend(absence(monitor, state, member));
+        found.extend(change_of_membership(state, member, monitor.node().cluster_now()));
     }
     for finding in &mut found {
         finding.readers = Readers::All;
     }
 
     for member in &status.members {
-        if let Some(info) = app.node_info().of(member.id) {
+        if let Some(info) = monitor.node_info.of(member.id) {
             found.extend(low_disk(member.id, &info));
             found.extend(reported(member.id, &info));
         }
@@ -37,11 +37,11 @@ pub(super) fn find(app: &AppState, state: &State) -> Vec<Finding> {
 }
 
 /// Returns true if a member could commit entries in place of another one.
-pub(super) fn is_healthy(app: &AppState, status: &ClusterStatus, member: &MemberStatus) -> bool {
+pub(super) fn is_healthy(monitor: &Monitor, status: &ClusterStatus, member: &MemberStatus) -> bool {
     let disables = |alarm: &Alarm| {
         matches!(alarm, Alarm::HungDisk { .. } | Alarm::Diverged { .. }) && alarm.node() == Some(member.id)
     };
-    member.reachable && lag(app, member).is_none() && !status.alarms.iter().any(disables)
+    member.reachable && lag(monitor, member).is_none() && !status.alarms.iter().any(disables)
 }
 
 fn of_quorum(status: &ClusterStatus) -> Option<Finding> {
@@ -102,11 +102,11 @@ fn of_alarm(alarm: &Alarm) -> Finding {
     }
 }
 
-fn mixed_versions(app: &AppState, status: &ClusterStatus) -> Option<Finding> {
+fn mixed_versions(monitor: &Monitor, status: &ClusterStatus) -> Option<Finding> {
     let infos = status
         .members
         .iter()
-        .filter_map(|member| app.node_info().of(member.id));
+        .filter_map(|member| monitor.node_info.of(member.id));
     let versions: BTreeSet<_> = infos.map(|info| info.version).collect();
     if versions.len() < 2 {
         return None;
@@ -118,18 +118,18 @@ fn mixed_versions(app: &AppState, status: &ClusterStatus) -> Option<Finding> {
     Some(Finding::of_cluster(ProblemCode::VersionsDiffer, message))
 }
 
-fn absence(app: &AppState, state: &State, member: &MemberStatus) -> Option<Finding> {
+fn absence(monitor: &Monitor, state: &State, member: &MemberStatus) -> Option<Finding> {
     let MemberStatus { id, peer, .. } = member;
     if member.reachable {
         return Some(Finding::new(
             ProblemCode::NodeLagging,
             id,
-            format!("node {id} {}", lag(app, member)?),
+            format!("node {id} {}", lag(monitor, member)?),
         ));
     }
     let cause = member.connection_error.as_deref().unwrap_or("it does not answer");
     // The agent of a machine announces its shutdown, also for the node beside it.
-    let machine = app.node_info().last_machine_of(*id);
+    let machine = monitor.node_info.last_machine_of(*id);
     let mut leaving = state.agents().values().filter(|agent| agent.is_shutting_down);
     Some(Finding {
         is_announced: machine.is_some() && leaving.any(|agent| agent.capabilities.machine == machine),
@@ -142,11 +142,12 @@ fn absence(app: &AppState, state: &State, member: &MemberStatus) -> Option<Findi
     })
 }
 
-fn lag(app: &AppState, member: &MemberStatus) -> Option<String> {
-    if let missing @ 1.. = app.problems().due_index().saturating_sub(member.revision.0) {
+fn lag(monitor: &Monitor, member: &MemberStatus) -> Option<String> {
+    if let missing @ 1.. = monitor.problems.due_index().saturating_sub(member.revision.0) {
         return Some(format!("has not applied {missing} committed entries"));
     }
-    app.node_info()
+    monitor
+        .node_info
         .of(member.id)
         .is_none()
         .then(|| "has not reported its health".to_owned())

@@ -7,9 +7,10 @@ use regent_tls::Credentials;
 use regent_types::Time;
 use rustix::process::{Resource, getrlimit};
 
-use crate::app::AppState;
+use super::Monitor;
 use crate::problems::ProblemCode;
 use crate::renewal::acme::DnsHook;
+use crate::sign_in::Providers;
 
 /// Part of the file descriptors, in percent, from which their number is a problem.
 const MAX_OPEN_PERCENT: u64 = 80;
@@ -18,16 +19,16 @@ const PANIC_RETENTION: Duration = Duration::from_hours(1);
 /// Interval of the check of providers. It sends requests only if the cached keys are due for a refresh.
 const PROVIDER_INTERVAL: Duration = Duration::from_secs(30);
 
-pub(super) fn check(app: &AppState) {
-    let problems = app.node_problems();
-    if let Some(tls) = &app.options().tls {
+pub(super) fn check(monitor: &Monitor) {
+    let problems = &monitor.node_problems;
+    if let Some(tls) = &monitor.api.options().tls {
         problems.set(ProblemCode::CertificateExpiring, expiring_certificate(tls));
         problems.set(ProblemCode::CertificateUnusable, unusable_certificate(tls));
     }
-    problems.set(ProblemCode::DnsHookMissing, missing_dns_hook(app));
+    problems.set(ProblemCode::DnsHookMissing, missing_dns_hook(monitor));
     problems.set(ProblemCode::NodePanicked, recent_panic());
     // A simulated node must not depend on its process.
-    if app.options().memory.is_none() {
+    if monitor.api.options().memory.is_none() {
         problems.set(ProblemCode::OpenFilesLow, lack_of_descriptors());
     }
 }
@@ -56,9 +57,9 @@ fn unusable_certificate(tls: &Credentials) -> Option<String> {
     ))
 }
 
-fn missing_dns_hook(app: &AppState) -> Option<String> {
-    match app.node().view().state.browser_access()?.settings.source {
-        CertificateSource::Acme(_) => DnsHook::of(app.options()).err(),
+fn missing_dns_hook(monitor: &Monitor) -> Option<String> {
+    match monitor.node().view().state.browser_access()?.settings.source {
+        CertificateSource::Acme(_) => DnsHook::of(monitor.api.options()).err(),
         CertificateSource::External | CertificateSource::Own(_) | CertificateSource::Trial => None,
     }
 }
@@ -76,13 +77,13 @@ fn lack_of_descriptors() -> Option<String> {
 }
 
 /// Runs until it is dropped.
-pub(super) async fn check_providers(app: &AppState) {
+pub(super) async fn check_providers(monitor: &Monitor, providers: &Providers) {
     loop {
         tokio::time::sleep(PROVIDER_INTERVAL).await;
-        let view = app.node().view();
+        let view = monitor.node().view();
         let mut errors = Vec::new();
         for record in view.state.providers().values() {
-            if let Ok(provider) = app.providers().get(&view.state, record)
+            if let Ok(provider) = providers.get(&view.state, record)
                 && let Some(error) = provider.check().await
             {
                 errors.push(format!(
@@ -91,7 +92,7 @@ pub(super) async fn check_providers(app: &AppState) {
                 ));
             }
         }
-        app.node_problems().set(
+        monitor.node_problems.set(
             ProblemCode::ProviderUnreachable,
             (!errors.is_empty()).then(|| errors.join("; ")),
         );

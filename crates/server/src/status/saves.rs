@@ -6,15 +6,14 @@ use regent_state::record::{Folder, Home, HomeState, Saves, Store};
 use regent_state::{Coverage, Rekeying, State, WAITS_FOR_STORES};
 use regent_types::NodeId;
 
-use super::tolerance;
-use crate::app::AppState;
+use super::{Monitor, tolerance};
 use crate::problems::{Finding, MAX_FINDINGS, ProblemCode, Readers};
 
-pub(super) fn find(app: &AppState, state: &State) -> Vec<Finding> {
-    let mut found = Vec::from_iter(tolerance::lack_of_mirrors(app, state));
+pub(super) fn find(monitor: &Monitor, state: &State) -> Vec<Finding> {
+    let mut found = Vec::from_iter(tolerance::lack_of_mirrors(monitor, state));
     found.extend(tolerance::lack_of_room(state));
     found.extend(of_rotation(state));
-    if state.has_unfetched_key() && !app.options().dev {
+    if state.has_unfetched_key() && !monitor.api.options().dev {
         let message =
             "only the nodes have the recovery key, so no backup and no save could be opened after their loss";
         found.push(Finding::of_cluster(ProblemCode::RecoveryKeyNotKept, message));
@@ -33,7 +32,7 @@ pub(super) fn find(app: &AppState, state: &State) -> Vec<Finding> {
     }
     // The records of homes are outdated until then.
     if !state.awaits_stores() {
-        found.extend(of_homes(state, app.node().cluster_now()));
+        found.extend(of_homes(state, monitor.node().cluster_now()));
     }
     found
 }

@@ -8,22 +8,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use regent_state::record::HomeState;
 use regent_state::{Coverage, State, StoreMap};
 
+use super::Monitor;
 use super::members::is_healthy;
-use crate::app::AppState;
 use crate::problems::{Finding, ProblemCode};
 
 /// Returns the number of machines that can be destroyed now.
-pub(crate) fn failure_tolerance(app: &AppState, state: &State) -> usize {
-    let members = app.node().status().members;
+pub(crate) fn failure_tolerance(monitor: &Monitor, state: &State) -> usize {
+    let members = monitor.node().status().members;
     let voters = members.iter().filter(|member| member.voter).count();
-    let of_quorum = quorum_tolerance(voters, voters_by_machine(app).into_values().collect());
-    let of_saves = reachable_stores(app, state).failure_tolerance();
+    let of_quorum = quorum_tolerance(voters, voters_by_machine(monitor).into_values().collect());
+    let of_saves = reachable_stores(monitor, state).failure_tolerance();
     of_quorum.min(of_saves.unwrap_or(usize::MAX))
 }
 
 /// Returns the number of saved homes that the failure tolerance does not cover, because of their files or their owner's quota.
-pub(crate) fn excepted_homes(app: &AppState, state: &State) -> usize {
-    let now = app.node().cluster_now();
+pub(crate) fn excepted_homes(monitor: &Monitor, state: &State) -> usize {
+    let now = monitor.node().cluster_now();
     let homes = state.all_saves().values();
     homes
         .filter(|saves| state.coverage(saves, now) == Coverage::Excepted)
@@ -49,10 +49,10 @@ pub(crate) fn unsaved_homes(state: &State) -> usize {
 }
 
 /// Returns a warning if a cluster on several machines would lose its quorum with one of them.
-pub(super) fn crowded_machine(app: &AppState) -> Option<Finding> {
-    let by_machine = voters_by_machine(app);
+pub(super) fn crowded_machine(monitor: &Monitor) -> Option<Finding> {
+    let by_machine = voters_by_machine(monitor);
     let most = *by_machine.values().max()?;
-    let voters = app
+    let voters = monitor
         .node()
         .status()
         .members
@@ -67,11 +67,11 @@ pub(super) fn crowded_machine(app: &AppState) -> Option<Finding> {
 }
 
 /// Returns the reason why the loss of one machine can destroy saves.
-pub(super) fn lack_of_mirrors(app: &AppState, state: &State) -> Option<Finding> {
-    let stores = reachable_stores(app, state);
+pub(super) fn lack_of_mirrors(monitor: &Monitor, state: &State) -> Option<Finding> {
+    let stores = reachable_stores(monitor, state);
     if !stores.can_protect() {
         let machines: BTreeSet<_> = state.stores().map(|(_, store)| &store.machine).collect();
-        let could_protect = machines.len() == 1 && voters_by_machine(app).len() > 1;
+        let could_protect = machines.len() == 1 && voters_by_machine(monitor).len() > 1;
         return could_protect.then(|| {
             Finding::of_cluster(
                 ProblemCode::SingleStore,
@@ -94,10 +94,10 @@ pub(super) fn lack_of_mirrors(app: &AppState, state: &State) -> Option<Finding> 
     Some(Finding::of_cluster(ProblemCode::MirrorsMissing, message))
 }
 
-fn reachable_stores<'a>(app: &AppState, state: &'a State) -> StoreMap<'a> {
-    let mut stores = state.store_map(app.node().cluster_now());
-    for member in app.node().status().members {
-        let info = app.node_info().of(member.id);
+fn reachable_stores<'a>(monitor: &Monitor, state: &'a State) -> StoreMap<'a> {
+    let mut stores = state.store_map(monitor.node().cluster_now());
+    for member in monitor.node().status().members {
+        let info = monitor.node_info.of(member.id);
         let has_failed =
             info.is_none_or(|info| info.problems.contains_key(ProblemCode::StoreOffline.spec().name));
         if !member.reachable || has_failed {
@@ -108,13 +108,13 @@ fn reachable_stores<'a>(app: &AppState, state: &'a State) -> StoreMap<'a> {
 }
 
 /// Counts the healthy voters of each machine.
-fn voters_by_machine(app: &AppState) -> BTreeMap<String, usize> {
-    let status = app.node().status();
+fn voters_by_machine(monitor: &Monitor) -> BTreeMap<String, usize> {
+    let status = monitor.node().status();
     let mut voters = BTreeMap::new();
     for member in &status.members {
         if member.voter
-            && is_healthy(app, &status, member)
-            && let Some(info) = app.node_info().of(member.id)
+            && is_healthy(monitor, &status, member)
+            && let Some(info) = monitor.node_info.of(member.id)
         {
             *voters.entry(info.machine).or_default() += 1;
         }

@@ -6,40 +6,40 @@
 use regent_state::operation::SessionAccess;
 use regent_state::record::Session;
 use regent_state::{Caller, Idempotency, Operation, Outcome, Permission, Request};
-
 use regent_types::template::ManifestPort;
 use regent_types::{Code, SessionName};
 
+use super::Streams;
+use crate::api::Api;
 use crate::api::error::{ApiError, Result};
-use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::clients::{Activity, StreamClient};
 use crate::relay::listed_ports;
 
 /// Registers a client and audits its access. Each program has an event of its own. Other accesses share one for some minutes.
 pub(super) async fn admit(
-    app: &AppState,
+    streams: &Streams,
     caller: &AuthenticatedCaller,
     session: &Session,
     access: SessionAccess,
 ) -> Result<StreamClient> {
-    admit_as(app, caller, session, access, Activity::Use).await
+    admit_as(streams, caller, session, access, Activity::Use).await
 }
 
 /// Like [`admit`], for a client that may be passive.
 pub(super) async fn admit_as(
-    app: &AppState,
+    streams: &Streams,
     caller: &AuthenticatedCaller,
     session: &Session,
     access: SessionAccess,
     activity: Activity,
 ) -> Result<StreamClient> {
-    let is_guest = is_guest(app, caller, session);
-    let client = app
-        .stream_clients()
+    let is_guest = is_guest(&streams.api, caller, session);
+    let client = streams
+        .clients
         .register(caller, session, access.clone(), is_guest, activity)?;
     let audit = || async {
-        record(app, caller, &session.name, access.clone(), None).await?;
+        record(&streams.api, caller, &session.name, access.clone(), None).await?;
         tracing::info!(
             by = %caller.principal,
             token = %caller.token,
@@ -52,7 +52,7 @@ pub(super) async fn admit_as(
     if let SessionAccess::Program(_) = access {
         audit().await?;
     } else {
-        let recent = app.stream_clients().recent();
+        let recent = streams.clients.recent();
         let audited = recent.entry(caller.principal.to_string(), session, access.describe());
         audited.get_or_try_init(audit).await?;
     }
@@ -61,17 +61,17 @@ pub(super) async fn admit_as(
 
 /// Keeps guests, and owners of locked sessions, from ports that the template does not list, such as that of a debugger.
 pub(super) fn check_port(
-    app: &AppState,
+    api: &Api,
     caller: &AuthenticatedCaller,
     session: &Session,
     port: u16,
 ) -> Result<()> {
-    if caller.may(&app.node().view().state, Permission::ExecInSession(session))
+    if caller.may(&api.node().view().state, Permission::ExecInSession(session))
         || ManifestPort::find(&listed_ports::all(session), Some(port)).is_some()
     {
         return Ok(());
     }
-    let why = if is_guest(app, caller, session) {
+    let why = if is_guest(api, caller, session) {
         "not shared: guests"
     } else {
         "closed: with `allowExec: false`, users"
@@ -82,13 +82,13 @@ pub(super) fn check_port(
     ))
 }
 
-fn is_guest(app: &AppState, caller: &AuthenticatedCaller, session: &Session) -> bool {
-    !caller.may(&app.node().view().state, Permission::UseSession(session))
+fn is_guest(api: &Api, caller: &AuthenticatedCaller, session: &Session) -> bool {
+    !caller.may(&api.node().view().state, Permission::UseSession(session))
 }
 
 /// Writes an access to the log, which checks the permission in the latest state. Returns false if `key` was used before.
 pub(super) async fn record(
-    app: &AppState,
+    api: &Api,
     caller: &AuthenticatedCaller,
     name: &SessionName,
     access: SessionAccess,
@@ -100,7 +100,7 @@ pub(super) async fn record(
         idempotency: key.map(|key| Idempotency { key, body: key }),
         operation: Operation::AccessSession { name, access },
     };
-    let recorded = app.propose(request).await?;
+    let recorded = api.propose(request).await?;
     match recorded.applied {
         Ok(outcome) => Ok(!matches!(outcome, Outcome::Replayed(_))),
         Err(rejection) => Err(ApiError::from(rejection).at(recorded.revision)),

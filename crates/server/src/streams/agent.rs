@@ -14,12 +14,11 @@ use serde::Deserialize;
 use tracing::Instrument as _;
 use utoipa::IntoParams;
 
-use super::spawn;
 use super::upgrade::upgrade;
+use super::{Streams, spawn};
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::ReadProblems;
 use crate::api::query::{Name, Query};
-use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::leader::protocol::encode;
 
@@ -40,16 +39,16 @@ pub(crate) struct ConnectStream {
     params(("id" = String, Path, description = "Stream id from `stream_open`"), ConnectStream),
     responses((status = 101, description = "Switched to WebSocket"), ReadProblems))]
 pub(crate) async fn connect(
-    State(app): State<AppState>,
+    State(streams): State<Streams>,
     caller: AuthenticatedCaller,
     Name(id): Name<StreamId>,
     Query(ConnectStream { agent_id: agent }): Query<ConnectStream>,
     request: Request,
 ) -> Result<Response> {
-    caller.authorize(&app.node().view().state, Permission::ConnectAgent(&agent))?;
-    if id.node == app.id() {
+    caller.authorize(&streams.node().view().state, Permission::ConnectAgent(&agent))?;
+    if id.node == streams.api.id() {
         let (response, upgraded) = upgrade(request)?;
-        let claimed = app.streams().waiting().claim(id.secret, &agent);
+        let claimed = streams.broker.waiting().claim(id.secret, &agent);
         let arrived = claimed.map_err(|problem| *problem)?;
         spawn(async move {
             // An error means that the agent has closed the connection.
@@ -60,7 +59,7 @@ pub(crate) async fn connect(
         return Ok(response);
     }
     let header = encode(&(id.secret, &agent));
-    let peer = app
+    let peer = streams
         .node()
         .open_stream(id.node, header)
         .await
@@ -74,7 +73,7 @@ pub(crate) async fn connect(
             error => ApiError::new(Code::NotServing, error.to_string()),
         })?;
     let (response, upgraded) = upgrade(request)?;
-    let stopping = app.stopping().clone();
+    let stopping = streams.api.stopping().clone();
     let relay = async move {
         let Ok(connection) = upgraded.await else { return };
         let peer = tokio::io::join(peer.reader, peer.writer);

@@ -17,7 +17,6 @@ mod page;
 mod viewer;
 
 use std::net::SocketAddr;
-
 use std::sync::Arc;
 
 use axum::extract::{ConnectInfo, Request};
@@ -36,10 +35,11 @@ use self::grant::{Grant, GrantKey, GrantKind};
 use self::navigation::{is_automatic, is_inner_frame, is_navigation};
 use self::origin::Sender;
 use self::viewer::ViewedRequest;
+use super::Streams;
 use super::access::{admit_as, check_port, record};
 use super::wake::{IfHibernated, is_guest, session_of, wait_until_running, wake};
+use crate::api::Api;
 use crate::api::error::{ApiError, Result, Unrendered};
-use crate::app::AppState;
 use crate::auth::caller::{AuthenticatedCaller, bearer_token};
 use crate::ids;
 use crate::relay::broker::SessionTarget;
@@ -56,7 +56,7 @@ const API_TOKEN_PREFIX: &str = "regent_";
 
 /// Serves the pages of sessions.
 pub(crate) struct SessionPages {
-    app: AppState,
+    streams: Streams,
     forwarder: Forwarder,
 }
 
@@ -75,10 +75,10 @@ struct SessionHost {
 }
 
 impl SessionPages {
-    pub(crate) fn new(app: &AppState) -> Self {
+    pub(crate) fn new(streams: &Streams) -> Self {
         Self {
-            forwarder: Forwarder::new(app.streams().clone()),
-            app: app.clone(),
+            forwarder: Forwarder::new(streams.broker.clone()),
+            streams: streams.clone(),
         }
     }
 
@@ -110,7 +110,9 @@ impl SessionPages {
             Err(error) if may_log_in && error.code() == Code::Unauthenticated => {
                 self.to_console(&session, port, &uri)
             }
-            Err(error) if wants_page => page::error(&session, &error, &console_page(&self.app, &session)),
+            Err(error) if wants_page => {
+                page::error(&session, &error, &console_page(&self.streams.api, &session))
+            }
             Err(error) => problem_response(error),
         };
         if is_entry {
@@ -127,20 +129,20 @@ impl SessionPages {
             .extend_pairs(port.map(|port| ("port", port.to_string())))
             .append_pair("path", uri.path_and_query().map_or("/", PathAndQuery::as_str))
             .finish();
-        let location = format!("{}/open?{query}", console(&self.app));
+        let location = format!("{}/open?{query}", console(&self.streams.api));
         (StatusCode::SEE_OTHER, [(header::LOCATION, location)]).into_response()
     }
 
     /// Returns the session that the request is for, or `None` for a request to the API.
     fn session_host(&self, request: &Request) -> Option<SessionHost> {
-        let domain = self.app.browsers().session_domain()?;
+        let domain = self.streams.api.browsers().session_domain()?;
         let header = request
             .headers()
             .get(header::HOST)
             .and_then(|host| host.to_str().ok());
         let host = header.or_else(|| request.uri().authority().map(Authority::as_str))?;
         let label = domain.label(host)?;
-        let state = &self.app.node().view().state;
+        let state = &self.streams.node().view().state;
         let (session, port) =
             crate::session_domain::split_port(&label, |name| state.session(name).is_some())?;
         Some(SessionHost {
@@ -159,11 +161,11 @@ impl SessionPages {
         let if_hibernated = if_hibernated(&request); // before `authenticate` removes the token
         let (caller, id) = self.authenticate(&host, &mut request).await?;
         let access = SessionAccess::Pages;
-        let mut session = session_of(&self.app, &caller, &host.session, &access).await?;
+        let mut session = session_of(&self.streams.api, &caller, &host.session, &access).await?;
         if id.is_some_and(|id| id > session.id) {
             // The cookie is for a newer session, which this node has not applied yet.
-            self.app.read().await?;
-            session = session_of(&self.app, &caller, &host.session, &access).await?;
+            self.streams.api.read().await?;
+            session = session_of(&self.streams.api, &caller, &host.session, &access).await?;
         }
         if id.is_some_and(|id| id != session.id) {
             return Err(ApiError::new(
@@ -172,28 +174,28 @@ impl SessionPages {
             ));
         }
         if let Some(port) = host.port {
-            check_port(&self.app, &caller, &session, port)?;
+            check_port(&self.streams.api, &caller, &session, port)?;
         }
         let listed = listed_ports::for_browser(&session, host.port)?;
         let port = PortTarget(host.port);
         if request.uri().path() == viewer::STATUS_PATH {
             let method = request.method().clone();
-            let console = console_page(&self.app, &session.name);
-            return viewer::status(&self.app, &caller, &session, port, method, console).await;
+            let console = console_page(&self.streams.api, &session.name);
+            return viewer::status(&self.streams, &caller, &session, port, method, console).await;
         }
         if !is_open(&session, Some(port)) {
             if is_navigation(&request) && !session.state.is_final() {
                 if is_automatic(&request) && is_asleep(&session) {
                     return Ok(page::asleep(&session));
                 }
-                wake(&self.app, &caller, &session).await?;
-                if is_guest(&self.app, &caller, &session) {
+                wake(&self.streams.api, &caller, &session).await?;
+                if is_guest(&self.streams.api, &caller, &session) {
                     return Ok(page::starting(&session, ""));
                 }
                 return Ok(page::starting(&session, &session.message()));
             }
             session = wait_until_running(
-                &self.app,
+                &self.streams.api,
                 &caller,
                 &host.session,
                 &access,
@@ -203,7 +205,7 @@ impl SessionPages {
             .await?;
         }
         let viewed = ViewedRequest::prepare(&mut request, listed.as_ref());
-        let client = admit_as(&self.app, &caller, &session, access, viewed.activity).await?;
+        let client = admit_as(&self.streams, &caller, &session, access, viewed.activity).await?;
         let target = SessionTarget {
             session: session.name.clone(),
             start: session.start(),
@@ -213,7 +215,13 @@ impl SessionPages {
             .extensions()
             .get::<ConnectInfo<SocketAddr>>()
             .map(|from| from.0.ip());
-        let address = peer.map(|peer| self.app.options().trusted_proxies.client(peer, request.headers()));
+        let address = peer.map(|peer| {
+            self.streams
+                .api
+                .options()
+                .trusted_proxies
+                .client(peer, request.headers())
+        });
         let public = Origin {
             scheme: host.domain.scheme(),
             host: &host.host,
@@ -253,8 +261,16 @@ impl SessionPages {
         let GrantKind::Entry(key) = grant.kind else {
             return Err(invalid());
         };
-        let caller = AuthenticatedCaller::of_token(&self.app, &grant.token).await?;
-        if !record(&self.app, &caller, &grant.session, SessionAccess::Link, Some(key)).await? {
+        let caller = AuthenticatedCaller::of_token(&self.streams.api, &grant.token).await?;
+        if !record(
+            &self.streams.api,
+            &caller,
+            &grant.session,
+            SessionAccess::Link,
+            Some(key),
+        )
+        .await?
+        {
             return Err(invalid());
         }
         let path = parameter("path").filter(|path| is_local_path(path));
@@ -275,7 +291,7 @@ impl SessionPages {
 
     /// Returns the grant in a link or cookie if it is valid for this session and port.
     fn verify(&self, text: &str, host: &SessionHost) -> Option<Grant> {
-        let grant = self.key().verify(text, self.app.node().cluster_now())?;
+        let grant = self.key().verify(text, self.streams.node().cluster_now())?;
         (grant.session == host.session && grant.port == host.port).then_some(grant)
     }
 
@@ -288,7 +304,7 @@ impl SessionPages {
     ) -> Result<(AuthenticatedCaller, Option<regent_types::SessionId>)> {
         let cookies = grant::take_cookies(request.headers_mut(), host.cookie_name());
         if has_api_token(request.headers()) {
-            let caller = AuthenticatedCaller::authenticate(&self.app, request.headers()).await?;
+            let caller = AuthenticatedCaller::authenticate(&self.streams.api, request.headers()).await?;
             request.headers_mut().remove(header::AUTHORIZATION);
             return Ok((caller, None));
         }
@@ -308,7 +324,7 @@ impl SessionPages {
             )
         })?;
         self.check_origin(host, request.method(), request.headers())?;
-        let caller = AuthenticatedCaller::of_token(&self.app, &grant.token).await?;
+        let caller = AuthenticatedCaller::of_token(&self.streams.api, &grant.token).await?;
         Ok((caller, Some(grant.session_id)))
     }
 
@@ -325,7 +341,7 @@ impl SessionPages {
                 return Sender::OtherSession;
             }
             // Another session may be named like a port of this one.
-            let state = &self.app.node().view().state;
+            let state = &self.streams.node().view().state;
             match crate::session_domain::split_port(&label, |name| state.session(name).is_some()) {
                 Some((session, _)) if session == host.session => Sender::SameSession,
                 _ => Sender::OtherSession,
@@ -338,7 +354,7 @@ impl SessionPages {
     }
 
     fn key(&self) -> GrantKey {
-        GrantKey::new(&self.app.options().signing_secret())
+        GrantKey::new(&self.streams.api.options().signing_secret())
     }
 }
 
@@ -361,14 +377,14 @@ impl SessionHost {
 /// Returns a link with which the caller can open the session in a browser, and its expiry. Returns `None` if the node has no
 /// session domain.
 pub(crate) fn entry_link(
-    app: &AppState,
+    api: &Api,
     caller: &AuthenticatedCaller,
     session: &Session,
     port: Option<u16>,
 ) -> Option<(String, u64)> {
-    let domain = app.browsers().session_domain()?;
-    let expires_at = app.node().cluster_now() + ENTRY_LIFETIME_MS;
-    let grant = GrantKey::new(&app.options().signing_secret()).sign(&Grant {
+    let domain = api.browsers().session_domain()?;
+    let expires_at = api.node().cluster_now() + ENTRY_LIFETIME_MS;
+    let grant = GrantKey::new(&api.options().signing_secret()).sign(&Grant {
         kind: GrantKind::Entry(ids::random()),
         token: caller.token.clone(),
         session: session.name.clone(),
@@ -382,16 +398,16 @@ pub(crate) fn entry_link(
 }
 
 /// Returns the address of the console, without a final `/`.
-fn console(app: &AppState) -> String {
-    let url = app.browsers().console_url();
-    let url = url.unwrap_or_else(|| app.options().advertise_http.clone());
+fn console(api: &Api) -> String {
+    let url = api.browsers().console_url();
+    let url = url.unwrap_or_else(|| api.options().advertise_http.clone());
     format!("{}/console", url.trim_end_matches('/'))
 }
 
 /// Returns the page of a session in the console. The buttons for its next action lead there: the program controls the origin of the
 /// session, so no request from that may restart it.
-fn console_page(app: &AppState, session: &SessionName) -> String {
-    format!("{}/sessions/{session}", console(app))
+fn console_page(api: &Api, session: &SessionName) -> String {
+    format!("{}/sessions/{session}", console(api))
 }
 
 /// Returns whether a redirect to this path stays on the same host. Browsers read `//` and `/\` as the start of a host name,

@@ -7,7 +7,7 @@ use regent_state::{AnyRecord, EventKind};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::app::AppState;
+use super::Streams;
 use crate::event_cursor::{EventCursor, NewEvents};
 
 /// Interval at which the access of all clients is checked again and their activity is reported.
@@ -22,25 +22,25 @@ const ELECTION_TIMEOUTS: u32 = 4;
 const MAX_EVENT_DELAY_MS: u64 = 5_000;
 
 /// Checks the clients until `stop` is cancelled.
-pub(crate) async fn run(app: AppState, stop: CancellationToken) {
+pub(crate) async fn run(streams: Streams, stop: CancellationToken) {
     tokio::select! {
-        () = check_periodically(&app) => {}
-        () = follow_sessions(&app) => {}
-        () = watch_leader(&app) => {}
+        () = check_periodically(&streams) => {}
+        () = follow_sessions(&streams) => {}
+        () = watch_leader(&streams) => {}
         () = stop.cancelled() => {}
     }
 }
 
-async fn check_periodically(app: &AppState) {
+async fn check_periodically(streams: &Streams) {
     let mut checks = interval(CHECK_INTERVAL);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         checks.tick().await;
-        let active = app
-            .stream_clients()
-            .check(&app.node().view().state, app.node().cluster_now());
+        let active = streams
+            .clients
+            .check(&streams.node().view().state, streams.node().cluster_now());
         for sessions in active.chunks(MAX_REPORTED) {
-            if let Err(error) = app.leader().touch(sessions.to_vec()).await {
+            if let Err(error) = streams.api.leader().touch(sessions.to_vec()).await {
                 tracing::debug!(%error, "failed to report session activity; continuing");
             }
         }
@@ -48,17 +48,17 @@ async fn check_periodically(app: &AppState) {
 }
 
 /// Ends all streams while this node has no leader, because it then learns of no revocation.
-async fn watch_leader(app: &AppState) {
-    let node = app.node();
+async fn watch_leader(streams: &Streams) {
+    let node = streams.node();
     let timeout = LEADER_TIMEOUT.max(node.election_timeout() * ELECTION_TIMEOUTS);
     let mut lost_at = None;
     loop {
         let has_leader = node.check_available().is_ok() && node.leadership().borrow().leader.is_some();
         lost_at = (!has_leader).then(|| lost_at.unwrap_or_else(Instant::now));
-        let clients = app.stream_clients();
+        let clients = &streams.clients;
         // The flag is cleared only with a current state, which contains the revocations that this node has missed.
         let is_cut_off = lost_at.is_some_and(|at: Instant| at.elapsed() >= timeout)
-            || (clients.is_cut_off() && app.read().await.is_err());
+            || (clients.is_cut_off() && streams.api.read().await.is_err());
         clients.set_cut_off(is_cut_off);
         clients.recent().expire();
         sleep(CHECK_INTERVAL).await;
@@ -67,25 +67,25 @@ async fn watch_leader(app: &AppState) {
 
 /// Ends connections as soon as their session starts to stop or hibernate, so that clients learn the reason before a runtime
 /// kills the program. The periodic check covers missed events. Also notes the accesses that other nodes have audited.
-async fn follow_sessions(app: &AppState) {
-    let mut applied = app.node().applied();
-    let mut cursor = EventCursor::at_end_of(&app.node().view().state);
+async fn follow_sessions(streams: &Streams) {
+    let mut applied = streams.node().applied();
+    let mut cursor = EventCursor::at_end_of(&streams.node().view().state);
     while applied.changed().await.is_ok() {
-        let NewEvents::Events(events) = cursor.advance(&app.node().view().state) else {
+        let NewEvents::Events(events) = cursor.advance(&streams.node().view().state) else {
             continue;
         };
         for (_, event) in events {
             let AnyRecord::Session(session) = &event.record else {
                 continue;
             };
-            let clients = app.stream_clients();
+            let clients = &streams.clients;
             let reason = event.reason.as_deref().unwrap_or_default();
             let shared = [SessionAccess::Pages, SessionAccess::Ports, SessionAccess::Log];
             if event.kind == EventKind::SessionState {
                 clients.session_changed(session);
             } else if event.kind == EventKind::SessionAccessed
                 && shared.iter().any(|access| access.describe() == reason)
-                && app.node().cluster_now() <= event.at.0 + MAX_EVENT_DELAY_MS
+                && streams.node().cluster_now() <= event.at.0 + MAX_EVENT_DELAY_MS
             {
                 // Fails if this node has written the event.
                 let _ = clients

@@ -22,11 +22,11 @@ use tracing::Instrument as _;
 use super::program::{RunningProgram, start};
 use super::upgrade::{close_message, upgrade};
 use super::wake::session_of;
-use super::{REASON_TIMEOUT, spawn};
+use super::{REASON_TIMEOUT, Streams, spawn};
+use crate::api::Api;
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::WriteProblems;
 use crate::api::query::Name;
-use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 
 /// Maximum size of a message from a client.
@@ -60,7 +60,7 @@ const AGENT_LOST: &str = "the connection to the session's agent was lost; the pr
         ("height" = Option<u16>, Query, description = "First height of the terminal [default: 24]")),
     responses((status = 101, description = "Switched to WebSocket"), WriteProblems))]
 pub(crate) async fn connect(
-    State(app): State<AppState>,
+    State(streams): State<Streams>,
     caller: AuthenticatedCaller,
     Name(name): Name<SessionName>,
     request: Request,
@@ -68,12 +68,12 @@ pub(crate) async fn connect(
     let program = parse_query(request.uri().query().unwrap_or_default())?;
     let (response, upgraded) = upgrade(request)?;
     if !program.env.is_empty() {
-        check_allows_env(&app, &caller, &name).await?;
+        check_allows_env(&streams.api, &caller, &name).await?;
     }
     let word = program.public_name();
     let purpose = format!("started {word:?}");
     let span = tracing::debug_span!("exec", session = %name, program = word);
-    let program = start(&app, &caller, &name, StreamTarget::Exec(program), purpose).await?;
+    let program = start(&streams, &caller, &name, StreamTarget::Exec(program), purpose).await?;
     spawn(
         async move {
             if let Err(error) = serve(upgraded, program).await {
@@ -86,9 +86,9 @@ pub(crate) async fn connect(
 }
 
 /// Refuses variables if the template of a session forbids them, or did so when the session was created.
-async fn check_allows_env(app: &AppState, caller: &AuthenticatedCaller, name: &SessionName) -> Result<()> {
-    let view = app.read().await?;
-    let session = session_of(app, caller, name, &SessionAccess::Program(String::new())).await?;
+async fn check_allows_env(api: &Api, caller: &AuthenticatedCaller, name: &SessionName) -> Result<()> {
+    let view = api.read().await?;
+    let session = session_of(api, caller, name, &SessionAccess::Program(String::new())).await?;
     let current = view
         .state
         .template(&session.template)

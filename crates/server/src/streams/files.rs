@@ -18,12 +18,12 @@ use serde::Deserialize;
 use serde_json::json;
 use utoipa::IntoParams;
 
+use super::Streams;
 use super::program::{RunningProgram, start};
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::{Binary, ReadProblems, WriteProblems};
 use crate::api::query::{Name, Query};
 use crate::api::slow_reader::SlowReader;
-use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 
 /// Maximum size of the program's messages that are shown. The last ones are kept, because an error follows the notes.
@@ -68,7 +68,7 @@ pub(crate) struct UploadQuery {
     params(("name" = SessionName, Path, description = "Session name"), DownloadQuery),
     responses((status = 200, description = "The tar archive", body = inline(Binary), content_type = "application/octet-stream"), ReadProblems))]
 pub(crate) async fn download(
-    State(app): State<AppState>,
+    State(streams): State<Streams>,
     caller: AuthenticatedCaller,
     Name(name): Name<SessionName>,
     Query(DownloadQuery { path, result }): Query<DownloadQuery>,
@@ -78,7 +78,7 @@ pub(crate) async fn download(
     check_path(&path)?;
     let purpose = format!("read {path}");
     let target = StreamTarget::Files(vec!["pack".to_owned(), path]);
-    let mut program = start(&app, &caller, &name, target, purpose).await?;
+    let mut program = start(&streams, &caller, &name, target, purpose).await?;
     let mut archive = Output::default();
     let mut first = Vec::new();
     while first.len() < FIRST_BYTES {
@@ -125,7 +125,7 @@ pub(crate) async fn download(
     request_body(content = inline(Binary), content_type = "application/octet-stream"),
     responses((status = 204, description = "The files were extracted"), WriteProblems))]
 pub(crate) async fn upload(
-    State(app): State<AppState>,
+    State(streams): State<Streams>,
     caller: AuthenticatedCaller,
     Name(name): Name<SessionName>,
     Query(UploadQuery { path, source }): Query<UploadQuery>,
@@ -140,7 +140,7 @@ pub(crate) async fn upload(
     let purpose = format!("wrote to {path}");
     let target = StreamTarget::Files(["unpack".to_owned(), path].into_iter().chain(source).collect());
     let mut body = request.into_body().into_data_stream();
-    let extracted = match start(&app, &caller, &name, target, purpose).await {
+    let extracted = match start(&streams, &caller, &name, target, purpose).await {
         Ok(program) => extract(program, &mut body).await,
         Err(error) => Err(error),
     };

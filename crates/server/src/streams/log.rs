@@ -13,13 +13,13 @@ use serde::Deserialize;
 use tokio::io::AsyncReadExt as _;
 use utoipa::IntoParams;
 
+use super::Streams;
 use super::access::admit;
 use super::wake::{open_stream, session_of};
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::ReadProblems;
 use crate::api::query::{Name, Query};
 use crate::api::slow_reader::SlowReader;
-use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::broker::{SessionStream, SessionTarget};
 use crate::relay::clients::StreamClient;
@@ -56,14 +56,14 @@ pub(crate) struct ReadLog {
     params(("name" = SessionName, Path, description = "Session name"), ReadLog),
     responses((status = 200, description = "The lines", body = String, content_type = "text/plain"), ReadProblems))]
 pub(crate) async fn read(
-    State(app): State<AppState>,
+    State(streams): State<Streams>,
     caller: AuthenticatedCaller,
     Name(name): Name<SessionName>,
     Query(query): Query<ReadLog>,
     request: Request,
 ) -> Result<Response> {
     let since = query.since.as_deref().map(parse_since).transpose()?;
-    let session = session_of(&app, &caller, &name, &SessionAccess::Log).await?;
+    let session = session_of(&streams.api, &caller, &name, &SessionAccess::Log).await?;
     let log = LogRequest {
         follow: query.follow,
         tail: query.tail,
@@ -77,13 +77,13 @@ pub(crate) async fn read(
         };
         return Err(ApiError::new(Code::LogNotFound, detail));
     }
-    let client = admit(&app, &caller, &session, SessionAccess::Log).await?;
+    let client = admit(&streams, &caller, &session, SessionAccess::Log).await?;
     let target = SessionTarget {
         session: name,
         start: session.start(),
         target: StreamTarget::Log(log),
     };
-    let stream = open_stream(&app, &caller, &target).await?;
+    let stream = open_stream(&streams, &caller, &target).await?;
     if let Some(slow_reader) = request.extensions().get::<SlowReader>() {
         slow_reader.allow();
     }

@@ -15,11 +15,10 @@ use tracing::Instrument as _;
 use super::access::{admit, check_port};
 use super::upgrade::upgrade;
 use super::wake::{IfHibernated, open_stream, wait_until_running};
-use super::{REASON_TIMEOUT, spawn};
+use super::{REASON_TIMEOUT, Streams, spawn};
 use crate::api::error::{ApiError, Result};
 use crate::api::openapi::ReadProblems;
 use crate::api::query::{NoQuery, PathParams, Query};
-use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::broker::SessionTarget;
 
@@ -35,7 +34,7 @@ use crate::relay::broker::SessionTarget;
         ("port" = u16, Path, minimum = 1, maximum = 65535, description = "TCP port inside the session")),
     responses((status = 101, description = "Switched to WebSocket"), ReadProblems))]
 pub(crate) async fn connect(
-    State(app): State<AppState>,
+    State(streams): State<Streams>,
     caller: AuthenticatedCaller,
     PathParams([name, port]): PathParams<2>,
     Query(NoQuery {}): Query<NoQuery>,
@@ -50,7 +49,7 @@ pub(crate) async fn connect(
     let (response, upgraded) = upgrade(request)?;
     let main_or_other = PortTarget((port != 0).then_some(port));
     let session = wait_until_running(
-        &app,
+        &streams.api,
         &caller,
         &name,
         &SessionAccess::Ports,
@@ -59,15 +58,15 @@ pub(crate) async fn connect(
     )
     .await?;
     if port != 0 {
-        check_port(&app, &caller, &session, port)?;
+        check_port(&streams.api, &caller, &session, port)?;
     }
-    let client = admit(&app, &caller, &session, SessionAccess::Ports).await?;
+    let client = admit(&streams, &caller, &session, SessionAccess::Ports).await?;
     let target = SessionTarget {
         session: name.clone(),
         start: session.start(),
         target: StreamTarget::Port(main_or_other),
     };
-    let stream = open_stream(&app, &caller, &target).await?;
+    let stream = open_stream(&streams, &caller, &target).await?;
     let serve = async move {
         let Ok(connection) = upgraded.await else { return };
         let mut connection = ByteStream::server(TokioIo::new(connection));

@@ -6,10 +6,10 @@ use regent_types::SessionName;
 use regent_types::stream::StreamTarget;
 use tokio::io::{ReadHalf, WriteHalf};
 
+use super::Streams;
 use super::access::admit;
 use super::wake::{IfHibernated, open_stream, wait_until_running};
 use crate::api::error::Result;
-use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::broker::{SessionStream, SessionTarget};
 use crate::relay::clients::StreamClient;
@@ -23,23 +23,23 @@ pub(super) struct RunningProgram {
 
 /// Starts a program in a session, which is woken if necessary. `purpose` appears in the event about it.
 pub(super) async fn start(
-    app: &AppState,
+    streams: &Streams,
     caller: &AuthenticatedCaller,
     name: &SessionName,
     target: StreamTarget,
     purpose: String,
 ) -> Result<RunningProgram> {
     // Linearizable, because the local state may be stale right after `session create --wait`.
-    app.read().await?;
+    streams.api.read().await?;
     let access = SessionAccess::Program(purpose);
-    let session = wait_until_running(app, caller, name, &access, None, IfHibernated::Wake).await?;
-    let client = admit(app, caller, &session, access).await?;
+    let session = wait_until_running(&streams.api, caller, name, &access, None, IfHibernated::Wake).await?;
+    let client = admit(streams, caller, &session, access).await?;
     let target = SessionTarget {
         session: name.clone(),
         start: session.start(),
         target,
     };
-    let stream = open_stream(app, caller, &target).await?;
+    let stream = open_stream(streams, caller, &target).await?;
     let (output, input) = tokio::io::split(stream);
     Ok(RunningProgram {
         input: FrameWriter::new(input),

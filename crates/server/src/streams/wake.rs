@@ -12,8 +12,9 @@ use regent_types::stream::PortTarget;
 use regent_types::{Code, SessionName};
 use tokio::time::{Instant, timeout};
 
+use super::Streams;
+use crate::api::Api;
 use crate::api::error::{ApiError, Result, find, not_serving};
-use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::ids;
 use crate::relay::broker::{SessionStream, SessionTarget};
@@ -38,35 +39,35 @@ pub(super) enum IfHibernated {
 
 /// Returns a session to which the caller has this access. Asks the cluster before it refuses, because this node may lag.
 pub(crate) async fn session_of(
-    app: &AppState,
+    api: &Api,
     caller: &AuthenticatedCaller,
     name: &SessionName,
     access: &SessionAccess,
 ) -> Result<Arc<Session>> {
     let permitted = |state: &State| -> Result<Arc<Session>> {
         let session = find::<Session>(state, name)?;
-        let caller = caller.revalidate(state, app.node().cluster_now())?;
+        let caller = caller.revalidate(state, api.node().cluster_now())?;
         caller.authorize(state, access.permission(session))?;
         Ok(session.clone())
     };
-    if let Ok(session) = permitted(&app.node().view().state) {
+    if let Ok(session) = permitted(&api.node().view().state) {
         return Ok(session);
     }
-    permitted(&app.read().await?.state)
+    permitted(&api.read().await?.state)
 }
 
 /// Wakes the session if it is hibernated. Returns immediately, or an error if waking has just failed.
-pub(crate) async fn wake(app: &AppState, caller: &AuthenticatedCaller, session: &Session) -> Result<()> {
+pub(crate) async fn wake(api: &Api, caller: &AuthenticatedCaller, session: &Session) -> Result<()> {
     // A repeated wake would change nothing, and its entry in the log would make a waiting caller repeat it immediately.
     if session.state.kind() != SessionState::Hibernated || session.waits_for_room() {
         return Ok(());
     }
-    let failed_at = failed_wake(&app.node().view().state, session);
-    if failed_at.is_some_and(|at| app.node().cluster_now() < at + WAKE_RETRY_DELAY_MS) {
-        return Err(not_running(app, caller, session));
+    let failed_at = failed_wake(&api.node().view().state, session);
+    if failed_at.is_some_and(|at| api.node().cluster_now() < at + WAKE_RETRY_DELAY_MS) {
+        return Err(not_running(api, caller, session));
     }
     // Guests of a shared session may wake it only by a visit.
-    let is_guest = is_guest(app, caller, session);
+    let is_guest = is_guest(api, caller, session);
     let operation = Operation::WakeSession(SessionOperation {
         name: session.name.clone(),
         command: ids::command_id(),
@@ -82,14 +83,14 @@ pub(crate) async fn wake(app: &AppState, caller: &AuthenticatedCaller, session: 
     });
     let request = Request {
         caller: if is_guest {
-            Caller::Node(app.id())
+            Caller::Node(api.id())
         } else {
             Caller::Token(caller.token.clone())
         },
         idempotency: None,
         operation,
     };
-    let woken = app.propose(request).await?;
+    let woken = api.propose(request).await?;
     match woken.applied {
         Ok(_) => Ok(()),
         Err(rejection) => match ApiError::from(rejection) {
@@ -104,7 +105,7 @@ pub(crate) async fn wake(app: &AppState, caller: &AuthenticatedCaller, session: 
                 error.code(),
                 "the session cannot wake; ask its owner",
             )),
-            error => Err(error.with_next(other_request(app, caller, &session.name))),
+            error => Err(error.with_next(other_request(api, caller, &session.name))),
         },
     }
 }
@@ -129,7 +130,7 @@ fn failed_wake(state: &State, session: &Session) -> Option<u64> {
 
 /// Returns the session once a port of it is open, or once its program runs. Fails if it has ended or its agent is offline.
 pub(super) async fn wait_until_running(
-    app: &AppState,
+    api: &Api,
     caller: &AuthenticatedCaller,
     name: &SessionName,
     access: &SessionAccess,
@@ -137,33 +138,33 @@ pub(super) async fn wait_until_running(
     if_hibernated: IfHibernated,
 ) -> Result<Arc<Session>> {
     let deadline = Instant::now() + START_TIMEOUT;
-    let mut applied = app.node().applied();
+    let mut applied = api.node().applied();
     loop {
         applied.mark_unchanged();
-        let session = session_of(app, caller, name, access).await?;
+        let session = session_of(api, caller, name, access).await?;
         match session.state.kind() {
             _ if is_open(&session, port) => return Ok(session),
             SessionState::Hibernating | SessionState::Hibernated if if_hibernated == IfHibernated::Refuse => {
                 let detail = format!(
                     "{}; load the page again to wake it",
-                    describe_for(app, caller, &session)
+                    describe_for(api, caller, &session)
                 );
                 // Pages take a status of 503 as temporary. After any other, JupyterLab gives up its kernel.
                 return Err(ApiError::new(Code::SessionAsleep, detail));
             }
-            _ if session.state.is_final() => return Err(ended(app, caller, &session)),
-            _ if Instant::now() >= deadline => return Err(not_running(app, caller, &session)),
+            _ if session.state.is_final() => return Err(ended(api, caller, &session)),
+            _ if Instant::now() >= deadline => return Err(not_running(api, caller, &session)),
             _ => {}
         }
-        let now = app.node().cluster_now();
+        let now = api.node().cluster_now();
         // A stopped session may be able to wake on another agent.
         if session.state.sleep() != Some(record::Sleep::Stopped)
-            && let Some(offline) = agent_offline(&app.node().view().state, &session, now, RECONNECT_TIMEOUT)
+            && let Some(offline) = agent_offline(&api.node().view().state, &session, now, RECONNECT_TIMEOUT)
         {
-            let next = next_action(app, &app.node().view().state, caller, &session);
+            let next = next_action(api, &api.node().view().state, caller, &session);
             return Err(ApiError::from(offline).with_next(next));
         }
-        wake(app, caller, &session).await?;
+        wake(api, caller, &session).await?;
         if let Ok(Err(_)) = timeout(CHECK_INTERVAL, applied.changed()).await {
             return Err(not_serving("this node is stopping; use another node"));
         }
@@ -172,27 +173,28 @@ pub(super) async fn wait_until_running(
 
 /// Opens a stream to a session. The error has the next action, if there is one.
 pub(super) async fn open_stream(
-    app: &AppState,
+    streams: &Streams,
     caller: &AuthenticatedCaller,
     target: &SessionTarget,
 ) -> Result<SessionStream> {
-    app.streams().open(target).await.map_err(|problem| {
-        let state = &app.node().view().state;
+    let api = &streams.api;
+    streams.broker.open(target).await.map_err(|problem| {
+        let state = &api.node().view().state;
         let session = state.session(&target.session);
         ApiError::from(problem)
-            .with_next(session.and_then(|session| next_action(app, state, caller, session)))
+            .with_next(session.and_then(|session| next_action(api, state, caller, session)))
     })
 }
 
 /// Returns the error for a session that has ended.
-pub(crate) fn ended(app: &AppState, caller: &AuthenticatedCaller, session: &Session) -> ApiError {
-    let next = next_action(app, &app.node().view().state, caller, session);
-    ApiError::new(Code::WrongState, describe_for(app, caller, session)).with_next(next)
+pub(crate) fn ended(api: &Api, caller: &AuthenticatedCaller, session: &Session) -> ApiError {
+    let next = next_action(api, &api.node().view().state, caller, session);
+    ApiError::new(Code::WrongState, describe_for(api, caller, session)).with_next(next)
 }
 
 /// Returns the advice about a session. Guests get none, because it can tell of files.
 pub(crate) fn next_action(
-    app: &AppState,
+    api: &Api,
     state: &State,
     caller: &AuthenticatedCaller,
     session: &Session,
@@ -200,33 +202,33 @@ pub(crate) fn next_action(
     if !caller.may(state, Permission::ReadSession(session)) {
         return None;
     }
-    regent_panics::catch(|| state.next_action(session, &caller.token, app.node().cluster_now())).ok()?
+    regent_panics::catch(|| state.next_action(session, &caller.token, api.node().cluster_now())).ok()?
 }
 
 /// Returns what the caller can request instead of an action that was rejected.
 pub(crate) fn other_request(
-    app: &AppState,
+    api: &Api,
     caller: &AuthenticatedCaller,
     name: &SessionName,
 ) -> Option<NextAction> {
-    let state = &app.node().view().state;
-    let next = next_action(app, state, caller, state.session(name)?);
+    let state = &api.node().view().state;
+    let next = next_action(api, state, caller, state.session(name)?);
     next.filter(|next| next.request != NextRequest::None)
 }
 
 /// Returns the error for a session that does not run yet.
-fn not_running(app: &AppState, caller: &AuthenticatedCaller, session: &Session) -> ApiError {
+fn not_running(api: &Api, caller: &AuthenticatedCaller, session: &Session) -> ApiError {
     let code = if session.state.has_program() {
         Code::PortUnreachable
     } else {
         Code::AgentUnreachable
     };
-    ApiError::new(code, describe_for(app, caller, session)).retry_after(RETRY_AFTER)
+    ApiError::new(code, describe_for(api, caller, session)).retry_after(RETRY_AFTER)
 }
 
 /// Returns the state of a session, with its reason unless the caller is a guest.
-pub(super) fn describe_for(app: &AppState, caller: &AuthenticatedCaller, session: &Session) -> String {
-    if is_guest(app, caller, session) {
+pub(super) fn describe_for(api: &Api, caller: &AuthenticatedCaller, session: &Session) -> String {
+    if is_guest(api, caller, session) {
         describe_for_guest(session)
     } else {
         describe(session)
@@ -234,6 +236,6 @@ pub(super) fn describe_for(app: &AppState, caller: &AuthenticatedCaller, session
 }
 
 /// Returns true if a caller who has access to a session has it only because the session is shared.
-pub(super) fn is_guest(app: &AppState, caller: &AuthenticatedCaller, session: &Session) -> bool {
-    !caller.may(&app.node().view().state, Permission::ReadSession(session))
+pub(super) fn is_guest(api: &Api, caller: &AuthenticatedCaller, session: &Session) -> bool {
+    !caller.may(&api.node().view().state, Permission::ReadSession(session))
 }

@@ -12,7 +12,8 @@ use regent_state::{DueOperation, Operation};
 use regent_types::{Code, SessionName};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::app::AppState;
+use crate::cluster::ClusterHandle;
+use crate::relay::broker::StreamBroker;
 use crate::relay::usage;
 
 /// Measurements of a second each. Their mean is not moved much by a health check or a short wait for input.
@@ -25,28 +26,44 @@ const SLOW_ANSWER: Duration = Duration::from_secs(5);
 const MAX_CHECKS: usize = 64;
 
 /// The checks in flight.
-#[derive(Default)]
-pub(super) struct IdleChecks(BTreeMap<SessionName, AbortOnDropHandle<()>>);
+pub(super) struct IdleChecks {
+    cluster: ClusterHandle,
+    broker: StreamBroker,
+    tasks: BTreeMap<SessionName, AbortOnDropHandle<()>>,
+}
 
 impl IdleChecks {
+    pub(super) fn new(cluster: ClusterHandle, broker: StreamBroker) -> Self {
+        Self {
+            cluster,
+            broker,
+            tasks: BTreeMap::new(),
+        }
+    }
+
     pub(super) fn remove_finished(&mut self) {
-        self.0.retain(|_, task| !task.is_finished());
+        self.tasks.retain(|_, task| !task.is_finished());
     }
 
     /// Returns true unless the session is being checked, or too many others are.
     pub(super) fn admits(&self, session: &SessionName) -> bool {
-        self.0.len() < MAX_CHECKS && !self.0.contains_key(session)
+        self.tasks.len() < MAX_CHECKS && !self.tasks.contains_key(session)
     }
 
     /// Takes the hibernations out of the due operations. Each is proposed after its check.
-    pub(super) fn take_over(&mut self, app: &AppState, operations: &mut Vec<DueOperation>) {
+    pub(super) fn take_over(&mut self, operations: &mut Vec<DueOperation>) {
         operations.retain(|due| {
             let Operation::HibernateSession(request) = &due.operation else {
                 return true;
             };
             if self.admits(&request.name) {
-                let task = tokio::spawn(hibernate_if_idle(app.clone(), request.clone()));
-                self.0.insert(request.name.clone(), AbortOnDropHandle::new(task));
+                let task = tokio::spawn(hibernate_if_idle(
+                    self.cluster.clone(),
+                    self.broker.clone(),
+                    request.clone(),
+                ));
+                self.tasks
+                    .insert(request.name.clone(), AbortOnDropHandle::new(task));
             }
             false
         });
@@ -54,15 +71,15 @@ impl IdleChecks {
 }
 
 /// After a failure, the hibernation stays due.
-async fn hibernate_if_idle(app: AppState, request: SessionOperation) {
+async fn hibernate_if_idle(cluster: ClusterHandle, broker: StreamBroker, request: SessionOperation) {
     let names = [request.name.clone()];
-    let last_use = async || app.leader().last_activity(&names).await.ok();
-    let Some(session) = app.node().view().state.session(&request.name).cloned() else {
+    let last_use = async || cluster.leader().last_activity(&names).await.ok();
+    let Some(session) = cluster.node().view().state.session(&request.name).cloned() else {
         return;
     };
     let before = last_use().await;
-    if may_compute(&app, &session).await {
-        let _ = app.leader().touch(names.to_vec()).await;
+    if may_compute(&cluster, &broker, &session).await {
+        let _ = cluster.leader().touch(names.to_vec()).await;
         return;
     }
 
@@ -70,7 +87,7 @@ async fn hibernate_if_idle(app: AppState, request: SessionOperation) {
     if before.is_none() || last_use().await != before {
         return;
     }
-    match app.propose_own(Operation::HibernateSession(request)).await {
+    match cluster.propose_own(Operation::HibernateSession(request)).await {
         Ok(_) => metrics::counter!("regent_reconciler_actions_total").increment(1),
         Err(error) => {
             tracing::debug!(session = %session.name, %error, "failed to hibernate an idle session; retrying");
@@ -78,10 +95,11 @@ async fn hibernate_if_idle(app: AppState, request: SessionOperation) {
     }
 }
 
-async fn may_compute(app: &AppState, session: &Session) -> bool {
+async fn may_compute(cluster: &ClusterHandle, broker: &StreamBroker, session: &Session) -> bool {
     let epoch = || {
         Some(
-            app.node()
+            cluster
+                .node()
                 .view()
                 .state
                 .agent(session.agent.as_ref()?)?
@@ -93,7 +111,7 @@ async fn may_compute(app: &AppState, session: &Session) -> bool {
     let mut total: u64 = 0;
     for _ in 0..SAMPLES {
         let began = Instant::now();
-        match usage::measure(app.streams(), session).await {
+        match usage::measure(broker, session).await {
             Ok(usage) => total = total.saturating_add(usage.cpu_millis),
             // The computation itself can keep a machine from answering in time.
             Err(problem) if problem.code == Code::Busy || began.elapsed() >= SLOW_ANSWER => return true,

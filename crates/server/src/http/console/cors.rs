@@ -8,7 +8,7 @@ use axum::http::{HeaderName, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
 use super::policy::origin;
-use crate::app::AppState;
+use crate::api::Api;
 
 /// Headers that the console may send, and those that it may read.
 const REQUEST_HEADERS: &str = "authorization, content-type, idempotency-key, if-match, last-event-id";
@@ -18,11 +18,11 @@ const MAX_AGE: &str = "7200";
 
 /// Passes the request to `next`, and adds the headers for pages of members.
 pub(in crate::http) async fn allow_other_members<F: Future<Output = Response>>(
-    app: &AppState,
+    api: &Api,
     request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
-    let Some(page) = member_page(app, &request) else {
+    let Some(page) = member_page(api, &request) else {
         return next(request).await;
     };
     let is_preflight = request.method() == Method::OPTIONS
@@ -51,16 +51,16 @@ pub(in crate::http) async fn allow_other_members<F: Future<Output = Response>>(
 }
 
 /// Returns the origin of the page that sent this request to the API, if it is a member.
-fn member_page(app: &AppState, request: &Request) -> Option<HeaderValue> {
+fn member_page(api: &Api, request: &Request) -> Option<HeaderValue> {
     let page = request.headers().get(header::ORIGIN)?;
     if !request.uri().path().starts_with("/api/") {
         return None;
     }
-    is_member(app, page.to_str().ok()?).then(|| page.clone())
+    is_member(api, page.to_str().ok()?).then(|| page.clone())
 }
 
 /// Returns true if this is the origin of a member.
-pub(in crate::http) fn is_member(app: &AppState, page: &str) -> bool {
-    let members = app.node().status().members;
+pub(in crate::http) fn is_member(api: &Api, page: &str) -> bool {
+    let members = api.node().status().members;
     members.iter().any(|member| origin(&member.http) == Some(page))
 }

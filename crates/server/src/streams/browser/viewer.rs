@@ -26,10 +26,10 @@ use super::grant::take_cookies;
 use super::navigation::{is_navigation, is_outermost};
 use crate::api::error::{Result, not_serving};
 use crate::api::response::json_without_revision;
-use crate::app::AppState;
 use crate::auth::caller::AuthenticatedCaller;
 use crate::relay::clients::Activity;
 use crate::relay::reasons::{RECONNECT_TIMEOUT, agent_offline, is_asleep, is_open};
+use crate::streams::Streams;
 use crate::streams::wake::{describe_for, is_guest, next_action, wake};
 
 /// Path of [`status`]. Requests to it never reach the session.
@@ -157,32 +157,32 @@ struct Interruption {
 
 /// Answers with the state of a session. `POST` first records input, which wakes the session or restarts its idle timeout.
 pub(super) async fn status(
-    app: &AppState,
+    streams: &Streams,
     caller: &AuthenticatedCaller,
     session: &Session,
     port: PortTarget,
     method: Method,
     console: String,
 ) -> Result<Response> {
-    if app.stream_clients().is_cut_off() {
+    if streams.clients.is_cut_off() {
         return Err(not_serving("this node is cut off from its cluster"));
     }
     if method == Method::POST && !session.state.is_final() {
-        wake(app, caller, session).await?;
-        app.stream_clients().record_use(session);
+        wake(&streams.api, caller, session).await?;
+        streams.clients.record_use(session);
     }
 
-    let state = &app.node().view().state;
-    let offline = agent_offline(state, session, app.node().cluster_now(), RECONNECT_TIMEOUT);
+    let state = &streams.node().view().state;
+    let offline = agent_offline(state, session, streams.node().cluster_now(), RECONNECT_TIMEOUT);
     let interruption = |detail| Interruption {
         detail,
-        next: next_action(app, state, caller, session),
+        next: next_action(&streams.api, state, caller, session),
         console,
     };
     // A stopped session may be able to wake on another machine.
     let needs_its_machine = session.state.sleep() != Some(Sleep::Stopped);
     let status = if session.state.is_final() {
-        Status::Ended(interruption(describe_for(app, caller, session)))
+        Status::Ended(interruption(describe_for(&streams.api, caller, session)))
     } else if offline.is_some() && needs_its_machine {
         Status::Waiting(interruption(format!(
             "the machine of session {} is offline",
@@ -191,9 +191,9 @@ pub(super) async fn status(
     } else if is_asleep(session) {
         Status::Asleep
     } else if is_open(session, Some(port)) {
-        let members = app.node().status().members;
+        let members = streams.node().status().members;
         let metadata: serde_json::Value = serde_json::from_str(&session.metadata).unwrap_or_default();
-        let reason = if is_guest(app, caller, session) {
+        let reason = if is_guest(&streams.api, caller, session) {
             String::new()
         } else {
             session.message().into_owned()
@@ -207,7 +207,7 @@ pub(super) async fn status(
             idle_timeout_ms: session.options.idle_timeout,
         }
     } else {
-        Status::Waiting(interruption(describe_for(app, caller, session)))
+        Status::Waiting(interruption(describe_for(&streams.api, caller, session)))
     };
     Ok((
         [(header::CACHE_CONTROL, "no-store")],
