@@ -22,21 +22,20 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use regent_node::api::slow_reader::SlowReader;
+use regent_node::options::Limits;
 use regent_panics::contain;
+use regent_rest::HttpService;
+use regent_streams::browser::SessionsOnly;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub(crate) use self::accept::{Accept, Simulated};
-pub(crate) use self::tls::TlsPort;
-
 use self::accept::Accepted;
+pub(crate) use self::accept::{Accept, Simulated};
 use self::buffers::{LargeBuffers, ReadBuffer};
 use self::capacity::{Capacity, Slot};
 use self::timeouts::StreamWithTimeouts;
-use crate::api::slow_reader::SlowReader;
-use crate::http::HttpService;
-use crate::options::Limits;
-use crate::streams::browser::SessionsOnly;
+pub(crate) use self::tls::TlsPort;
 
 /// Delay after a failed accept. Usually the process has no free file descriptors, which only time resolves.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);

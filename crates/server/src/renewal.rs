@@ -2,12 +2,10 @@
 //!
 //! - `keyring`: each node stores the CA of the log, and takes its steps of a rotation.
 //! - `root_login`: each node keeps a valid token for the root user of its machine.
-//! - `browser_certificate` and `acme`: the leader orders the certificate for browsers.
+//! - `regent_streams::certificate`: the leader orders the certificate for browsers.
 //!
 //! A node renews its own certificate without the log, in `regent-tls`. Everything is renewed after half of its lifetime.
 
-pub(crate) mod acme;
-mod browser_certificate;
 mod keyring;
 mod root_login;
 
@@ -15,9 +13,9 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::agents::registry::ConnectionRegistry;
-use crate::api::Api;
-use crate::problems::NodeProblems;
+use regent_node::agents::registry::ConnectionRegistry;
+use regent_node::api::Api;
+use regent_node::problems::NodeProblems;
 
 /// Interval at which each task looks for work.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -27,7 +25,7 @@ pub(crate) async fn run(api: Api, problems: NodeProblems, registry: ConnectionRe
     tokio::join!(
         keyring::run(&api, &problems, &registry),
         root_login::run(&api, &problems),
-        browser_certificate::run(&api)
+        regent_streams::certificate::run(&api)
     );
 }
 

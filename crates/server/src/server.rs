@@ -6,42 +6,45 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use regent_node::agents::registry::ConnectionRegistry;
+use regent_node::agents::waiting_streams::WaitingStreams;
+use regent_node::agents::work_watch::WorkWatch;
+use regent_node::api::Api;
+use regent_node::browser_access::BrowserEndpoint;
+use regent_node::cluster::ClusterHandle;
+use regent_node::dispatcher;
+use regent_node::gateway::{self, Gateway};
+use regent_node::history::{self, MetricHistory};
+use regent_node::leader::client::LeaderClient;
+use regent_node::leader::peer_service::RequestHandler;
+use regent_node::leader::service::{self, LeaderService};
+use regent_node::leases::keepalive::KeepaliveBatcher;
+use regent_node::leases::waiters::{self, LeaseWaiters};
+use regent_node::membership::bootstrap;
+use regent_node::membership::node_info_cache::{self, NodeInfoCache};
+use regent_node::membership::reconciler::MembershipReconciler;
+use regent_node::options::{Limits, Options};
+use regent_node::problems::{NodeProblems, ProblemTracker};
+use regent_node::readiness::Readiness;
+use regent_node::replica::Node;
 use regent_raft::{ClusterSecret, SecretTooShort, Sockets, StartError, Storage, Tcp, Timing, Tls};
+use regent_rest as http;
+use regent_rest::events::audit_log::AuditLog;
+use regent_rest::handles::Services;
+use regent_rest::status::{self, Monitor};
+use regent_sign_in::Providers;
+use regent_stores::recovery::admin_token;
+use regent_stores::store::HomeStore;
+use regent_stores::{backups, remote};
+use regent_streams::relay::broker::StreamBroker;
+use regent_streams::relay::clients::StreamClients;
+use regent_streams::{Streams, client_checks};
 use regent_types::AgentId;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::agents::registry::ConnectionRegistry;
-use crate::agents::waiting_streams::WaitingStreams;
-use crate::agents::work_watch::WorkWatch;
-use crate::api::Api;
-use crate::audit_log::AuditLog;
-use crate::browser_access::BrowserEndpoint;
-use crate::cluster::ClusterHandle;
-use crate::gateway::{self, Gateway};
-use crate::history::{self, MetricHistory};
-use crate::http::handles::Services;
-use crate::leader::client::LeaderClient;
-use crate::leader::peer_service::RequestHandler;
-use crate::leader::service::{self, LeaderService};
-use crate::leases::keepalive::KeepaliveBatcher;
-use crate::leases::waiters::{self, LeaseWaiters};
-use crate::membership::bootstrap;
-use crate::membership::node_info_cache::{self, NodeInfoCache};
-use crate::membership::reconciler::MembershipReconciler;
-use crate::options::{Limits, Options};
-use crate::problems::{NodeProblems, ProblemTracker};
-use crate::readiness::Readiness;
-use crate::recovery::admin_token;
-use crate::relay::broker::StreamBroker;
-use crate::relay::clients::StreamClients;
-use crate::replica::Node;
-use crate::sign_in::Providers;
-use crate::status::{self, Monitor};
-use crate::stores::{HomeStore, remote};
-use crate::streams::{Streams, client_checks};
-use crate::{backups, dispatcher, http, listener, renewal, timers};
+use crate::{listener, renewal, timers};
 
 /// Interval at which [`Server::ready`] checks readiness, which depends on more than one event.
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -207,7 +210,7 @@ impl Server {
         tasks.spawn(timers::time::run(cluster.clone(), stop.clone()).boxed());
         let until_stopped =
             |task: BoxFuture<'static, ()>| tasks.spawn(stop.clone().run_until_cancelled_owned(task));
-        until_stopped(timers::stores::run(cluster.clone(), home_store, problems.clone()).boxed());
+        until_stopped(regent_stores::upkeep::run(cluster.clone(), home_store, problems.clone()).boxed());
         until_stopped(status::run(monitor, providers).boxed());
         if options.memory.is_none() {
             until_stopped(admin_token::serve(cluster.clone(), options.data.clone()).boxed());
@@ -287,7 +290,7 @@ impl Server {
         let operation = regent_state::Operation::NameFirstMachine {
             node: self.gateway.api.id(),
             name,
-            agent_token: agent_token.map(crate::recovery::hash_token).transpose()?,
+            agent_token: agent_token.map(regent_stores::recovery::hash_token).transpose()?,
         };
         let proposed = self
             .gateway

@@ -5,10 +5,7 @@
 //! to derive them from a slightly older state.
 
 mod idle;
-mod manifests;
-mod mirrors;
 mod placement;
-pub(crate) mod stores;
 pub(crate) mod time;
 
 use std::collections::BTreeMap;
@@ -16,18 +13,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use regent_node::cluster::{ClusterError, ClusterHandle};
+use regent_node::ids;
+use regent_node::leader::service::LeaderService;
+use regent_node::replica::View;
 use regent_raft::ProposeError;
 use regent_state::{DueOperation, Leadership, Outcome};
+use regent_streams::relay::broker::StreamBroker;
 use regent_types::Revision;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::idle::IdleChecks;
-use crate::cluster::{ClusterError, ClusterHandle};
-use crate::ids;
-use crate::leader::service::LeaderService;
-use crate::relay::broker::StreamBroker;
-use crate::replica::View;
 
 /// Operations per pass. The next pass finds the remaining ones.
 const MAX_DUE: usize = 256;

@@ -20,13 +20,13 @@ use std::time::{Duration, Instant};
 
 use hyper::rt::Timer;
 use parking_lot::Mutex;
+use regent_node::api::slow_reader::SlowReader;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, sleep, sleep_until};
 
 use super::accept::Stream;
 use super::buffers::ReadBuffer;
-use crate::api::slow_reader::SlowReader;
 
 /// Maximum time between two requests on a connection. Proxies reuse idle connections and answer 502 when the node
 /// closes one first: nginx and AWS keep them for 60 s, Go for 90 s, Google Cloud for 600 s.

@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use regent_node::browser_access::BrowserEndpoint;
 use regent_tls::{Credentials, HttpClientAuth, ServerConfig};
 use regent_types::{Code, Problem};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -22,7 +23,6 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 use super::accept::{Accept, Accepted, accept_tcp};
-use crate::browser_access::BrowserEndpoint;
 
 /// Covers two messages in each direction over a very slow link.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

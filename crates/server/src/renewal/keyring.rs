@@ -2,16 +2,16 @@
 //!
 //! Invariant: a node never returns to an older keyring, although it passes those when it replays its log.
 
+use regent_node::agents::registry::ConnectionRegistry;
+use regent_node::api::Api;
+use regent_node::problems::{NodeProblems, ProblemCode};
 use regent_state::Operation;
+use regent_stores::recovery::encryption;
 use regent_tls::Credentials;
 use regent_types::keys::Keyring;
 
 use super::{CHECK_INTERVAL, in_data_folder};
-use crate::agents::registry::ConnectionRegistry;
-use crate::api::Api;
 use crate::key_files;
-use crate::problems::{NodeProblems, ProblemCode};
-use crate::recovery::encryption;
 
 /// Runs until it is dropped. Returns at once if the node does not issue its own certificate.
 pub(super) async fn run(api: &Api, problems: &NodeProblems, registry: &ConnectionRegistry) {

@@ -2,14 +2,14 @@
 //!
 //! The token exists before it is needed, so `regent cluster status` also works without a quorum.
 
+use regent_node::api::Api;
+use regent_node::ids;
+use regent_node::problems::{NodeProblems, ProblemCode};
 use regent_state::{Operation, State};
 use regent_types::keys::RootLogin;
 
 use super::{CHECK_INTERVAL, in_data_folder};
-use crate::api::Api;
-use crate::ids;
 use crate::key_files::{read_root_login, write_root_login};
-use crate::problems::{NodeProblems, ProblemCode};
 
 /// Runs until it is dropped. Returns at once if the node does not issue its own certificate.
 pub(super) async fn run(api: &Api, problems: &NodeProblems) {

@@ -6,15 +6,14 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use regent_node::cluster::ClusterHandle;
 use regent_state::operation::SessionOperation;
 use regent_state::record::Session;
 use regent_state::{DueOperation, Operation};
+use regent_streams::relay::broker::StreamBroker;
+use regent_streams::relay::usage;
 use regent_types::{Code, SessionName};
 use tokio_util::task::AbortOnDropHandle;
-
-use crate::cluster::ClusterHandle;
-use crate::relay::broker::StreamBroker;
-use crate::relay::usage;
 
 /// Measurements of a second each. Their mean is not moved much by a health check or a short wait for input.
 const SAMPLES: u64 = 3;

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use regent_node::cluster::ClusterHandle;
 use regent_state::Operation;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
-
-use crate::cluster::ClusterHandle;
 
 /// Interval between checks. After a restart of all nodes, an expired token may be accepted for this long.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

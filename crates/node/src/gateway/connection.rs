@@ -1,0 +1,682 @@
+//! Decides what one agent connection does.
+//!
+//! This is a state machine without I/O. It receives the time, frames, results and the applied state, and
+//! returns [`Effect`]s, which `socket` executes.
+//!
+//! The first frame determines the protocol: `hello` identifies a current agent, any other frame a StreamSpace
+//! v2 agent. An agent that sends nothing receives a `ping` and must answer it. The connection then joins by
+//! proposing `AgentConnected`; the revision of that operation is its epoch. All its reports carry the epoch.
+//! Once a newer connection of the same replica joins, on any node, reports with the old epoch are rejected.
+//!
+//! Commands are read from the applied state. For each deliverable command the connection proposes
+//! `CommandSent`, and it sends the frame only after that operation is applied. Invariant: each (command, run,
+//! attempt) is sent at most once per connection.
+
+mod commands;
+mod effects;
+mod leases;
+pub mod reports;
+mod streamspace;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use regent_state::{Rejection, State};
+use regent_types::frame::{
+    AgentFrame, CLOSE_SUPERSEDED, Empty, Envelope, FrameError, Hello, MAX_BOOTS, Members, PROTOCOL, Reason,
+    ServerFrame, Welcome,
+};
+use regent_types::{CommandId, Epoch, FencingToken, LeaseName, ReplicaName, Revision, Time, stream};
+
+pub(super) use self::effects::{ConnectionParams, Effect, JoinRequest, JoinResult};
+use self::streamspace::Streamspace;
+use super::report_queues::ReportQueues;
+use crate::api::registration;
+
+/// Timeout for the first frame of a connection that did not state its protocol. The gateway then sends a v2
+/// `ping`.
+pub(super) const HELLO_TIMEOUT_MS: u64 = 2_000;
+/// Protocol version of StreamSpace agents.
+const V2: u32 = 2;
+/// Minimum stale time of StreamSpace agents, which send a heartbeat every 30 s and sometimes late.
+const V2_STALE_MS: u64 = 45_000;
+/// Maximum length of the runtime id in `hello`, in bytes. It is stored with the agent.
+const MAX_RUNTIME_ID: usize = 512;
+/// Consecutive malformed frames after which the connection is closed, so that the agent reconnects.
+const MAX_MALFORMED: u32 = 20;
+/// Commands dispatched at the same time. Further commands stay in the cluster's queue, not in the agent's.
+const MAX_DISPATCHES: usize = 64;
+/// Close code: this node is stopping or has lost its quorum; connect to another node.
+pub(super) const CLOSE_GOING_AWAY: u16 = 1001;
+/// Close code: the connection is not permitted or violates the protocol.
+const CLOSE_POLICY: u16 = 1008;
+/// Close code: reconnect later.
+pub(super) const CLOSE_TRY_LATER: u16 = 1013;
+
+#[derive(Debug)]
+enum ConnectionPhase {
+    /// No frame received yet. `pinged` is set after the connection sent a v2 `ping`.
+    AwaitingHello { until: u64, pinged: bool },
+    /// `AgentConnected` is in flight. `first` is the v2 frame that started the join; it is handled afterwards.
+    Joining { protocol: u32, first: Option<String> },
+    /// The agent is connected under this epoch.
+    Joined {
+        protocol: u32,
+        epoch: Epoch,
+        token: Option<FencingToken>,
+    },
+    /// The connection is closed and requests no more effects.
+    Closed,
+}
+
+/// Dispatch state of a deliverable command.
+#[derive(Debug, Clone, Copy)]
+enum DispatchState {
+    /// `CommandSent` is in flight.
+    InFlight,
+    /// `CommandSent` was decided at this revision, which this node may not have applied yet.
+    DecidedAt(Revision),
+    /// The dispatch failed. It is retried at this time.
+    RetryAt(u64),
+}
+
+/// State machine of one connection.
+#[derive(Debug)]
+pub(super) struct Connection {
+    params: ConnectionParams,
+    phase: ConnectionPhase,
+    /// Latest epoch of the connection, used to propose its disconnect. `None` before the join, and after the
+    /// applied state has ended the connection.
+    disconnect_epoch: Option<Epoch>,
+    reports: ReportQueues,
+    dispatches: BTreeMap<CommandId, DispatchState>,
+    next_dispatch_at: Option<u64>,
+    received_at: u64,
+    /// True if the connection has reported a missed heartbeat.
+    is_silent: bool,
+    next_ping_at: u64,
+    renewal_in_flight: bool,
+    renewed_at: Option<u64>,
+    renewal_retry_at: Option<u64>,
+    /// Leases for which the agent campaigns. The agent's own lease stays here while it is held.
+    campaigns: BTreeMap<LeaseName, leases::Campaign>,
+    /// Epoch of the first join on this socket. Part of the candidate ids of its lease campaigns.
+    first_epoch: Option<Epoch>,
+    /// Time after a disconnect at which the agent's own lease is released, in milliseconds. `None` keeps it
+    /// until its TTL expires.
+    own_grace_ms: Option<u64>,
+    /// Other leases that the agent holds.
+    held: BTreeMap<LeaseName, leases::HeldLease>,
+    malformed: u32,
+    supports_streams: bool,
+    /// Addresses of the members that the agent knows. `None` if it has not asked for them.
+    members: Option<Vec<String>>,
+    /// Required software that the agent knows.
+    software: BTreeSet<String>,
+    streamspace: Streamspace,
+    /// The agent reconnects only after a `shutdown` frame. True for StreamSpace's Docker agent, which exits and
+    /// is restarted. Its Kubernetes agent would exit permanently.
+    wants_shutdown: bool,
+    effects: Vec<Effect>,
+}
+
+impl Connection {
+    /// Creates the state machine for a new socket.
+    pub(super) fn new(params: ConnectionParams, now: u64) -> Self {
+        let next_ping_at = now + params.heartbeat_ms;
+        let hello_timeout_ms = if params.expects_hello {
+            params.stale_ms
+        } else {
+            HELLO_TIMEOUT_MS
+        };
+        Self {
+            params,
+            phase: ConnectionPhase::AwaitingHello {
+                until: now + hello_timeout_ms,
+                pinged: false,
+            },
+            disconnect_epoch: None,
+            reports: ReportQueues::default(),
+            dispatches: BTreeMap::new(),
+            next_dispatch_at: None,
+            received_at: now,
+            is_silent: false,
+            next_ping_at,
+            renewal_in_flight: false,
+            renewed_at: None,
+            renewal_retry_at: None,
+            campaigns: BTreeMap::new(),
+            first_epoch: None,
+            own_grace_ms: None,
+            held: BTreeMap::new(),
+            malformed: 0,
+            supports_streams: false,
+            members: None,
+            software: BTreeSet::new(),
+            streamspace: Streamspace::default(),
+            wants_shutdown: false,
+            effects: Vec::new(),
+        }
+    }
+
+    /// Returns the effects requested since the last call.
+    pub(super) fn take_effects(&mut self) -> Vec<Effect> {
+        std::mem::take(&mut self.effects)
+    }
+
+    /// Returns whether frames may be read now. Otherwise TCP flow control makes the agent wait.
+    pub(super) fn wants_frames(&self) -> bool {
+        match self.phase {
+            ConnectionPhase::AwaitingHello { .. } | ConnectionPhase::Joined { .. } => self.reports.has_room(),
+            ConnectionPhase::Joining { .. } | ConnectionPhase::Closed => false,
+        }
+    }
+
+    /// Returns the time at which to call [`Connection::on_timer`].
+    pub(super) fn next_timer(&self) -> Option<u64> {
+        match self.phase {
+            ConnectionPhase::AwaitingHello { until, .. } => Some(until),
+            ConnectionPhase::Joining { .. } | ConnectionPhase::Closed => None,
+            ConnectionPhase::Joined { .. } => {
+                let stale = self.received_at + self.stale_ms();
+                [
+                    Some(stale),
+                    self.silent_at(),
+                    Some(self.next_ping_at),
+                    self.next_dispatch_at,
+                    self.next_campaign_retry(),
+                    self.renewal_retry_at,
+                ]
+                .into_iter()
+                .flatten()
+                .min()
+            }
+        }
+    }
+
+    /// Returns the epoch to disconnect with, or `None` if the state does not contain this connection.
+    pub(super) fn disconnect_epoch(&self) -> Option<Epoch> {
+        self.disconnect_epoch
+    }
+
+    /// Returns the replica name. It may be set by `hello`.
+    pub(super) fn replica(&self) -> &ReplicaName {
+        &self.params.replica
+    }
+
+    /// Returns whether the agent opens streams to its sessions.
+    pub(super) fn supports_streams(&self) -> bool {
+        self.supports_streams
+    }
+
+    /// Handles a WebSocket ping or pong.
+    pub(super) fn on_activity(&mut self, now: u64) {
+        self.received(now);
+    }
+
+    /// Handles a text frame.
+    pub(super) fn on_text(&mut self, text: &str, now: u64, wall: Time, state: &State) {
+        self.received(now);
+        let frame = match self.parse(text) {
+            Ok(frame) => frame,
+            Err(error) => return self.on_malformed(&error),
+        };
+        self.malformed = 0;
+        match (&self.phase, frame) {
+            (ConnectionPhase::AwaitingHello { .. }, Some(AgentFrame::Hello(hello))) => self.join(hello),
+            (ConnectionPhase::AwaitingHello { .. }, None) if self.params.expects_hello => {}
+            (ConnectionPhase::AwaitingHello { .. }, _) if self.params.expects_hello => self.close(
+                CLOSE_POLICY,
+                format!("hello must be the first frame of an agent of protocol {PROTOCOL}"),
+            ),
+            (ConnectionPhase::AwaitingHello { .. }, _) => self.join_v2(text.to_owned()),
+            (ConnectionPhase::Joined { protocol: V2, .. }, Some(AgentFrame::Hello(hello))) => {
+                tracing::info!("agent sent hello after it was treated as a v2 agent; joining again");
+                self.join(hello);
+            }
+            // A replica that was granted the lease sends `hello` again, with its sessions, to take over.
+            (ConnectionPhase::Joined { .. }, Some(AgentFrame::Hello(hello))) if self.is_replica() => {
+                self.join(hello);
+            }
+            (
+                &ConnectionPhase::Joined {
+                    protocol,
+                    epoch,
+                    token,
+                },
+                frame,
+            ) => {
+                // Any frame renews the lease, because the heartbeats of a busy agent wait behind its reports.
+                self.renew_own(token, now);
+                let frame = match frame {
+                    Some(frame) if protocol == V2 => self.on_streamspace_frame(frame, epoch, state),
+                    frame => frame,
+                };
+                if let Some(frame) = frame {
+                    self.on_frame(frame, epoch, token, (now, wall), state);
+                }
+            }
+            // `wants_frames` prevents reading in these phases.
+            (ConnectionPhase::Joining { .. } | ConnectionPhase::Closed, _) => {}
+        }
+    }
+
+    /// Parses a frame. Translates it first, unless the agent is known to speak Regent's protocol.
+    fn parse(&mut self, text: &str) -> Result<Option<AgentFrame>, FrameError> {
+        let mut envelope = Envelope::parse(text)?;
+        if !matches!(
+            self.phase,
+            ConnectionPhase::Joined {
+                protocol: PROTOCOL,
+                ..
+            }
+        ) {
+            super::streamspace::translate(&mut envelope, |session| self.streamspace.identify(session))?;
+        }
+        let kind = envelope.kind.clone();
+        let frame = envelope.into_frame()?;
+        if frame.is_none() {
+            let reason = if kind.starts_with("vnc_") {
+                "vnc"
+            } else {
+                "unknown"
+            };
+            metrics::counter!("regent_agent_frames_ignored_total", "reason" => reason).increment(1);
+            tracing::debug!(kind, "ignored a frame of unknown type");
+        }
+        Ok(frame)
+    }
+
+    /// Ignores a binary frame. The protocol has none.
+    pub(super) fn on_binary(&mut self, now: u64) {
+        self.received(now);
+        metrics::counter!("regent_agent_frames_ignored_total", "reason" => "binary").increment(1);
+    }
+
+    fn on_malformed(&mut self, error: &FrameError) {
+        metrics::counter!("regent_agent_frames_ignored_total", "reason" => "malformed").increment(1);
+        tracing::debug!(%error, "ignored a malformed frame");
+        self.malformed += 1;
+        if self.malformed >= MAX_MALFORMED {
+            self.close(
+                CLOSE_POLICY,
+                format!("{MAX_MALFORMED} consecutive frames were malformed: {error}"),
+            );
+        }
+    }
+
+    fn join(&mut self, hello: Hello) {
+        if hello.runtime_id.len() > MAX_RUNTIME_ID {
+            let reason = format!(
+                "runtimeId has {} bytes; the maximum is {MAX_RUNTIME_ID}",
+                hello.runtime_id.len()
+            );
+            return self.close(CLOSE_POLICY, reason);
+        }
+        let registration = match hello
+            .registration
+            .map(|body| registration::parse(*body))
+            .transpose()
+        {
+            Ok(registration) => registration.map(Box::new),
+            Err(error) => {
+                let reason = format!("invalid registration: {}", error.problem().detail);
+                return self.close(CLOSE_POLICY, reason);
+            }
+        };
+        // The replica name comes from the query of the connect request or, if it is missing there, from
+        // `hello`.
+        if let Some(replica) = hello.replica
+            && self.params.replica.as_str().is_empty()
+        {
+            tracing::Span::current().record("replica", replica.as_str());
+            self.params.replica = replica;
+        }
+        self.supports_streams = hello.features.iter().any(|feature| feature == stream::FEATURE);
+        self.members = hello
+            .features
+            .iter()
+            .any(|feature| feature == Members::FEATURE)
+            .then(Vec::new);
+        self.phase = ConnectionPhase::Joining {
+            protocol: PROTOCOL,
+            first: None,
+        };
+        let cut_id = |id: &str| -> String { id.chars().take(MAX_RUNTIME_ID).collect() };
+        let own = self.own_lease();
+        let holds = hello.leases.iter().find(|lease| lease.name == own);
+        if let Some(holds) = holds {
+            self.own_grace_ms = holds.release_on_disconnect.map(|early| early.grace_ms);
+        }
+        self.effects.push(Effect::Join(JoinRequest {
+            replica: self.params.replica.clone(),
+            protocol: PROTOCOL,
+            stale_ms: self.params.stale_ms,
+            runtime_id: hello.runtime_id,
+            boot_id: cut_id(&hello.boot_id),
+            boots: hello.boots.iter().take(MAX_BOOTS).map(|id| cut_id(id)).collect(),
+            registration,
+            key: hello.key,
+            holds: holds.map(|lease| lease.token),
+            sessions: Some(hello.sessions.into_iter().map(reports::in_hello).collect()),
+            since: self.since(),
+        }));
+    }
+
+    fn join_v2(&mut self, first: String) {
+        self.phase = ConnectionPhase::Joining {
+            protocol: V2,
+            first: Some(first),
+        };
+        self.effects.push(Effect::Join(JoinRequest {
+            replica: self.params.replica.clone(),
+            protocol: V2,
+            stale_ms: self.params.stale_ms.max(V2_STALE_MS),
+            runtime_id: String::new(),
+            boot_id: String::new(),
+            boots: Vec::new(),
+            sessions: None,
+            registration: None,
+            key: None,
+            holds: None,
+            since: self.since(),
+        }));
+    }
+
+    /// Returns the revision for the join request. The join is rejected if a newer connection of this replica was
+    /// accepted after that revision. A socket that joins again may supersede its own earlier epoch.
+    fn since(&self) -> Revision {
+        self.disconnect_epoch
+            .map_or(self.params.opened_at, |epoch| Revision(epoch.0))
+    }
+
+    /// Handles the result of `AgentConnected`. `wall` is the timestamp of frames.
+    pub(super) fn on_join_result(&mut self, result: JoinResult, now: u64, wall: Time, state: &State) {
+        let ConnectionPhase::Joining { protocol, first } = &mut self.phase else {
+            return;
+        };
+        let protocol = *protocol;
+        let first = first.take();
+        match result {
+            JoinResult::Accepted { epoch, token } => {
+                self.phase = ConnectionPhase::Joined {
+                    protocol,
+                    epoch,
+                    token,
+                };
+                self.disconnect_epoch = Some(epoch);
+                self.first_epoch.get_or_insert(epoch);
+                if let (Some(token), true) = (token, self.is_replica()) {
+                    self.resume_own_lease(token);
+                }
+                self.received_at = now;
+                self.is_silent = false;
+                self.next_ping_at = now + self.params.heartbeat_ms;
+                // The grant counts as the first renewal.
+                self.renewed_at = Some(now);
+                self.dispatches.clear();
+                let platform = state.agent(&self.params.agent).map(|agent| &*agent.platform);
+                self.wants_shutdown = protocol == V2 && platform == Some("docker");
+                if protocol == V2 {
+                    if let Some(first) = first {
+                        self.on_text(&first, now, wall, state);
+                    }
+                    return;
+                }
+                let Some(cluster_id) = state.cluster_id().cloned() else {
+                    return self.close(
+                        CLOSE_TRY_LATER,
+                        "the cluster is not initialised yet; try again later".to_owned(),
+                    );
+                };
+                self.send(
+                    &ServerFrame::Welcome(Welcome {
+                        cluster_id,
+                        base: state.restored().map_or(0, |restored| restored.revision.0),
+                        epoch,
+                        token,
+                        heartbeat_ms: self.params.heartbeat_ms,
+                        stale_ms: self.params.stale_ms,
+                        protocol: PROTOCOL,
+                        node: self.params.node,
+                        features: Vec::new(),
+                        former_cluster_ids: state.former_clusters().to_vec(),
+                        key: self.params.keys.issue(&self.params.agent, epoch),
+                    }),
+                    wall,
+                );
+            }
+            JoinResult::Rejected(Rejection::NotFound { .. }) => {
+                self.close(
+                    CLOSE_POLICY,
+                    "the agent is no longer registered; register it again".to_owned(),
+                );
+            }
+            JoinResult::Rejected(Rejection::Superseded) => self.close(
+                CLOSE_TRY_LATER,
+                "a newer connection has joined, or another boot of the machine still leads; connect again"
+                    .to_owned(),
+            ),
+            // A close reason is short, so it only states when to reconnect.
+            JoinResult::Rejected(Rejection::LeasesFrozen { for_ms, .. }) => self.close(
+                CLOSE_TRY_LATER,
+                format!(
+                    "the cluster was restored; connect again in {} s",
+                    for_ms.div_ceil(1_000)
+                ),
+            ),
+            JoinResult::Rejected(rejection) => self.close(CLOSE_POLICY, rejection.to_string()),
+            JoinResult::Unavailable(why) => self.close(CLOSE_TRY_LATER, why),
+        }
+    }
+
+    /// Handles a change of the applied state. `cluster_now` is the current cluster time.
+    pub(super) fn on_state(&mut self, state: &State, now: u64, cluster_now: u64, wall: Time) {
+        let ConnectionPhase::Joined { protocol, epoch, .. } = self.phase else {
+            return;
+        };
+        if state.revision().0 < epoch.0 {
+            return; // the node has not applied this connection's join yet
+        }
+        if state.identity(&self.params.token, cluster_now).is_none() {
+            return self.close(CLOSE_POLICY, "the token was revoked or has expired".to_owned());
+        }
+        let Some(agent) = state.agent(&self.params.agent) else {
+            return self.close_ended(CLOSE_POLICY, "the agent was removed".to_owned());
+        };
+        match agent.connections.get(&self.params.replica) {
+            Some(current) if current.epoch == epoch => {}
+            Some(current) if current.epoch > epoch => {
+                let reason = format!(
+                    "superseded by connection {} on node {}",
+                    current.epoch, current.node
+                );
+                return self.superseded(protocol, reason, wall);
+            }
+            Some(_) | None => {
+                let reason = if agent.offline_reason.is_empty() {
+                    "the cluster ended the connection"
+                } else {
+                    &agent.offline_reason
+                };
+                return self.close_ended(CLOSE_TRY_LATER, reason.to_owned());
+            }
+        }
+        self.on_leases(state, epoch, now, wall);
+        if agent.leading().is_none_or(|leading| leading.epoch != epoch) {
+            return; // standby replicas receive no commands
+        }
+        self.dispatches.retain(|_, dispatch| match dispatch {
+            DispatchState::InFlight => true,
+            DispatchState::DecidedAt(revision) => *revision > state.revision(),
+            DispatchState::RetryAt(at) => *at > now,
+        });
+        for command in state.deliverable(&self.params.agent, cluster_now) {
+            if self.dispatches.len() >= MAX_DISPATCHES {
+                break;
+            }
+            if self.dispatches.contains_key(&command.id) {
+                continue;
+            }
+            self.dispatches
+                .insert(command.id.clone(), DispatchState::InFlight);
+            self.effects.push(Effect::Dispatch {
+                id: command.id.clone(),
+                run: command.run,
+                attempt: command.attempts + 1,
+                epoch,
+            });
+        }
+        let due = state
+            .next_wakeup(&self.params.agent)
+            .filter(|at| *at > cluster_now);
+        let retries = self.dispatches.values().filter_map(|dispatch| match dispatch {
+            DispatchState::RetryAt(at) => Some(*at),
+            DispatchState::InFlight | DispatchState::DecidedAt(_) => None,
+        });
+        self.next_dispatch_at = due
+            .map(|at| now + (at - cluster_now) + 1)
+            .into_iter()
+            .chain(retries)
+            .min();
+    }
+
+    /// Handles timeouts and sends pings.
+    pub(super) fn on_timer(&mut self, now: u64, wall: Time) {
+        match self.phase {
+            ConnectionPhase::AwaitingHello { until, .. } if now >= until && self.params.expects_hello => {
+                let timeout = self.params.stale_ms;
+                self.close(CLOSE_TRY_LATER, format!("no hello within {timeout} ms"));
+            }
+            ConnectionPhase::AwaitingHello { until, pinged: true } if now >= until => {
+                self.close(CLOSE_TRY_LATER, "no answer to the ping".to_owned());
+            }
+            // Ping the agent before the join. An agent that can no longer send frames must not join, because it would
+            // be assigned sessions that never start.
+            ConnectionPhase::AwaitingHello { until, pinged: false } if now >= until => {
+                self.phase = ConnectionPhase::AwaitingHello {
+                    until: now + self.params.stale_ms.max(V2_STALE_MS),
+                    pinged: true,
+                };
+                let ping = ServerFrame::Ping(Empty {}).to_text(None);
+                self.effects.push(Effect::Send(ping));
+            }
+            ConnectionPhase::AwaitingHello { .. }
+            | ConnectionPhase::Joining { .. }
+            | ConnectionPhase::Closed => {}
+            ConnectionPhase::Joined { protocol, token, .. } => {
+                let stale_ms = self.stale_ms();
+                if now >= self.received_at + stale_ms {
+                    return self.close(CLOSE_TRY_LATER, format!("no frame within {stale_ms} ms"));
+                }
+                if self.silent_at().is_some_and(|at| now >= at) {
+                    self.set_silent(true);
+                }
+                self.retry_renewal(token, now);
+                if now >= self.next_ping_at {
+                    self.next_ping_at = now + self.params.heartbeat_ms;
+                    if protocol == V2 {
+                        self.send(&ServerFrame::Ping(Empty {}), wall);
+                    } else {
+                        self.effects.push(Effect::Ping);
+                    }
+                }
+                if self.next_dispatch_at.is_some_and(|at| now >= at) {
+                    // `socket` calls `on_state` after each timer, which dispatches due commands.
+                    self.next_dispatch_at = None;
+                }
+            }
+        }
+    }
+
+    /// Pings the agent, because a new connection wants to join with the same agent id and replica name. If the
+    /// agent answers, another process uses its identity, and the new connection is rejected.
+    pub(super) fn on_probe(&mut self, wall: Time) {
+        if let ConnectionPhase::Joined { protocol: V2, .. } = self.phase {
+            self.send(&ServerFrame::Ping(Empty {}), wall);
+        } else {
+            self.effects.push(Effect::Ping);
+        }
+    }
+
+    /// Sends the addresses of the members if they have changed.
+    pub(super) fn send_members(&mut self, state: &State, wall: Time) {
+        let (Some(known), ConnectionPhase::Joined { .. }) = (&mut self.members, &self.phase) else {
+            return;
+        };
+        let live = state.members().values().filter(|member| member.is_live());
+        let urls: Vec<_> = live.map(|member| member.http.clone()).collect();
+        if *known != urls {
+            known.clone_from(&urls);
+            self.send(&ServerFrame::Members(Members { urls }), wall);
+        }
+    }
+
+    /// Closes the connection because this node is stopping or has lost its quorum.
+    pub(super) fn disconnect_agent(&mut self, reason: &str, wall: Time) {
+        if self.wants_shutdown && matches!(self.phase, ConnectionPhase::Joined { .. }) {
+            self.send(
+                &ServerFrame::Shutdown(Reason {
+                    reason: reason.to_owned(),
+                }),
+                wall,
+            );
+        }
+        self.close(CLOSE_GOING_AWAY, reason.to_owned());
+    }
+
+    /// Handles that this node cannot renew leases at the moment. Only a replica is disconnected: its lease is short, and
+    /// outlives the connection.
+    pub(super) fn on_unavailable(&mut self, wall: Time) {
+        if self.is_replica() {
+            self.disconnect_agent("this node cannot reach the leader; connect to another node", wall);
+        }
+    }
+
+    /// Handles the end of the socket.
+    pub(super) fn on_closed(&mut self) {
+        self.phase = ConnectionPhase::Closed;
+    }
+
+    fn superseded(&mut self, protocol: u32, reason: String, wall: Time) {
+        metrics::counter!("regent_agent_connections_superseded_total").increment(1);
+        tracing::info!(reason, "connection superseded");
+        if protocol != V2 {
+            self.send(
+                &ServerFrame::Superseded(Reason {
+                    reason: reason.clone(),
+                }),
+                wall,
+            );
+        }
+        self.close_ended(CLOSE_SUPERSEDED, reason);
+    }
+
+    fn close(&mut self, code: u16, reason: String) {
+        if !matches!(self.phase, ConnectionPhase::Closed) {
+            self.phase = ConnectionPhase::Closed;
+            self.effects.push(Effect::Close { code, reason });
+        }
+    }
+
+    /// Closes a connection that the state has already ended, so that no disconnect is proposed.
+    fn close_ended(&mut self, code: u16, reason: String) {
+        self.disconnect_epoch = None;
+        self.close(code, reason);
+    }
+
+    fn send(&mut self, frame: &ServerFrame, wall: Time) {
+        let v2 = matches!(self.phase, ConnectionPhase::Joined { protocol: V2, .. });
+        self.effects
+            .push(Effect::Send(frame.to_text((!v2).then_some(wall))));
+    }
+
+    fn stale_ms(&self) -> u64 {
+        match self.phase {
+            ConnectionPhase::Joined { protocol: V2, .. } => self.params.stale_ms.max(V2_STALE_MS),
+            _ => self.params.stale_ms,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,422 @@
+//! Serves `/agents`: register, read, cordon, drain and remove agents.
+//!
+//! Registering describes an agent. Only its connection makes it online, and registering never changes whether
+//! it is cordoned.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::{FromRequest as _, State};
+use axum::http::{Request, StatusCode};
+use axum::response::Response;
+use futures::future::join_all;
+use regent_node::api::error::{ApiError, Result, find};
+use regent_node::api::openapi::{ReadProblems, WriteProblems};
+use regent_node::api::paging::{Keys, PageQuery};
+use regent_node::api::query::{Name, NoQuery, Query, Read};
+use regent_node::api::{Api, registration, response, validate};
+use regent_node::auth::caller::AuthenticatedCaller;
+use regent_node::ids;
+use regent_node::request::{Committed, ReadRequest, ReadView, WriteRequest};
+use regent_state::operation::CreateToken;
+use regent_state::record::{self, Scheduling, Subject};
+use regent_state::{Caller, Operation, Permission, Request as Proposal};
+use regent_types::auth::ApiToken;
+use regent_types::{AgentId, Cpu, Memory, Time, agent as api};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use crate::stored_json;
+use crate::users::{allocated, names};
+
+/// List agents
+///
+/// Sorted by id. Requires the role operator; an agent's token sees only that agent.
+#[utoipa::path(get, path = "/api/v1/agents", tag = "agents", operation_id = "listAgents",
+    params(PageQuery),
+    responses((status = 200, description = "One page", body = api::AgentList), ReadProblems))]
+pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
+    let page = query.page("agents")?;
+    let snapshot = request.view(query.read()).await?;
+    snapshot.authorize(Permission::ListAgents)?;
+    let own = |agent: &&Arc<record::Agent>| snapshot.may(Permission::ReadAgent(&agent.id));
+    let agents = snapshot.state().agents();
+    let records = |keys: Keys<'_>| agents.range::<_, str>(keys).map(|(_, agent)| agent).filter(own);
+    let (records, total, next_cursor) = page.take(records, |agent| agent.id.to_string());
+    let agents = live_views(&request, &snapshot, &records).await;
+    let body = api::AgentList {
+        agents,
+        total,
+        next_cursor,
+    };
+    Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
+}
+
+/// Get an agent
+///
+/// Requires the role operator, or the agent's own token.
+#[utoipa::path(get, path = "/api/v1/agents/{id}", tag = "agents", operation_id = "getAgent",
+    params(("id" = AgentId, Path, description = "Agent id"), Read),
+    responses((status = 200, description = "The agent", body = api::Agent), ReadProblems))]
+pub(super) async fn get(
+    request: ReadRequest,
+    Name(id): Name<AgentId>,
+    Query(read): Query<Read>,
+) -> Result<Response> {
+    let snapshot = request.view(read).await?;
+    snapshot.authorize(Permission::ReadAgent(&id))?;
+    let record = find::<record::Agent>(snapshot.state(), &id)?;
+    let mut body = live_views(&request, &snapshot, &[record]).await.remove(0);
+    body.lacks = snapshot.state().gaps_of(record).map(|gaps| api::Equipment {
+        templates: gaps.templates.into_iter().cloned().collect(),
+        folders: gaps.folders.into_iter().map(str::to_owned).collect(),
+    });
+    Ok(response::record(
+        StatusCode::OK,
+        snapshot.revision(),
+        record.changed,
+        &body,
+    ))
+}
+
+/// Register an agent
+///
+/// Creates or updates the description of an agent. The agent is online only while it is connected. Platform,
+/// region, labels and capacity that an operator sets take precedence: the agent cannot change them and can only
+/// report a smaller capacity. Requires the role operator, or the agent's own token. Only operators can
+/// reserve the agent for users and groups, and list its senders. While a connection leads the agent, its own token changes nothing here: a process
+/// sends its properties in `hello`.
+#[utoipa::path(post, path = "/api/v1/agents/register", tag = "agents", operation_id = "registerAgent",
+    request_body = api::RegisterAgent,
+    params(("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    responses((status = 201, description = "The agent was created", body = api::Agent),
+        (status = 200, description = "The agent was updated", body = api::Agent), WriteProblems))]
+pub(super) async fn register(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
+    let body: api::RegisterAgent = request.json()?;
+    request.authorize(Permission::RegisterAgent(&body.agent_id))?;
+    let operation = registration::parse(body)?;
+    let done = request.propose(Operation::RegisterAgent(operation)).await?;
+    agent_reply(&request, &done)
+}
+
+/// Query of `DELETE /agents/{id}`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct DeleteAgent {
+    /// Remove the agent even if it has sessions; they become `lost`, or move if they have `onHostLost: replace`.
+    #[serde(default)]
+    force: bool,
+}
+
+/// Remove an agent
+///
+/// Removes the agent and revokes its tokens. Answers 409 if it has active sessions, unless `force` is set.
+/// Requires the role operator.
+#[utoipa::path(delete, path = "/api/v1/agents/{id}", tag = "agents", operation_id = "removeAgent",
+    params(("id" = AgentId, Path, description = "Agent id"), DeleteAgent),
+    responses((status = 200, description = "The agent before its removal", body = api::Agent), WriteProblems))]
+pub(super) async fn delete(
+    Name(id): Name<AgentId>,
+    Query(query): Query<DeleteAgent>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let done = request
+        .propose(Operation::DeleteAgent {
+            id,
+            force: query.force,
+        })
+        .await?;
+    agent_reply(&request, &done)
+}
+
+/// Cordon an agent
+///
+/// Assigns no new sessions to the agent. Its existing sessions continue. Requires the role operator.
+#[utoipa::path(post, path = "/api/v1/agents/{id}/cordon", tag = "agents", operation_id = "cordonAgent",
+    params(("id" = AgentId, Path, description = "Agent id"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
+pub(super) async fn cordon(
+    Name(id): Name<AgentId>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    schedule(id, &request, Scheduling::Cordoned, None).await
+}
+
+/// Uncordon an agent
+///
+/// Allows new sessions on the agent again. Requires the role operator.
+#[utoipa::path(post, path = "/api/v1/agents/{id}/uncordon", tag = "agents", operation_id = "uncordonAgent",
+    params(("id" = AgentId, Path, description = "Agent id"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
+pub(super) async fn uncordon(
+    Name(id): Name<AgentId>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    schedule(id, &request, Scheduling::Eligible, None).await
+}
+
+/// Drain an agent
+///
+/// Assigns no new sessions to the agent. Sessions with `onHostLost: replace` move to other agents, one after another. The
+/// others may end by themselves; with a deadline, they are terminated then. Answers 409 to a deadline if a session could move,
+/// but all other agents lack one of its programs or shared folders. Requires the role operator.
+#[utoipa::path(post, path = "/api/v1/agents/{id}/drain", tag = "agents", operation_id = "drainAgent",
+    request_body(content = Option<api::DrainAgent>, description = "Optional"),
+    params(("id" = AgentId, Path, description = "Agent id"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
+pub(super) async fn drain(
+    Name(id): Name<AgentId>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let body: api::DrainAgent = request.json_or_default()?;
+    // A deadline of zero is valid here: terminate all sessions immediately.
+    let deadline = match body.deadline {
+        Some(span) if span.millis() == 0 => Some(0),
+        span => validate::span("deadline", span)?,
+    };
+    schedule(id, &request, Scheduling::Draining { deadline: None }, deadline).await
+}
+
+/// Query of [`lost`].
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct LostQuery {
+    /// Confirm that the machine is switched off, so that exclusive sessions start elsewhere at once. They run twice if it is
+    /// not.
+    #[serde(default)]
+    powered_off: bool,
+}
+
+/// Declare an agent lost
+///
+/// Sessions with `onHostLost: replace` start on other agents at once, exclusive ones after the lease `host/{id}` has expired;
+/// the others become `lost`. The agent keeps its registration and its tokens, so that it ends the old programs if it
+/// returns. Answers 409 if it is online. Requires the role operator.
+#[utoipa::path(post, path = "/api/v1/agents/{id}/lost", tag = "agents", operation_id = "declareAgentLost",
+    params(("id" = AgentId, Path, description = "Agent id"), LostQuery,
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
+pub(super) async fn lost(
+    Name(id): Name<AgentId>,
+    Query(LostQuery { powered_off }): Query<LostQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let done = request
+        .propose(Operation::DeclareAgentLost { id, powered_off })
+        .await?;
+    agent_reply(&request, &done)
+}
+
+async fn schedule(
+    id: AgentId,
+    request: &WriteRequest,
+    scheduling: Scheduling,
+    deadline_ms: Option<u64>,
+) -> Result<Response> {
+    let done = request
+        .propose(Operation::SetScheduling {
+            id,
+            scheduling,
+            deadline_ms,
+        })
+        .await?;
+    agent_reply(request, &done)
+}
+
+/// Create a token for an agent
+///
+/// Returns a new API token for the agent. The secret cannot be retrieved again. Requires the role operator, or
+/// a join token for this agent, which can be used once. Older tokens of the agent expire an hour after its first connection
+/// with this one.
+#[utoipa::path(post, path = "/api/v1/agents/{id}/token", tag = "agents", operation_id = "createAgentToken",
+    params(("id" = AgentId, Path, description = "Agent id. The agent need not be registered yet"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe for 24 h. A retry returns the same token, but without its secret")),
+    responses((status = 201, description = "The token", body = ApiToken), WriteProblems))]
+pub(super) async fn token(
+    Name(id): Name<AgentId>,
+    Query(NoQuery {}): Query<NoQuery>,
+    State(api): State<Api>,
+    request: Request<Body>,
+) -> Result<Response> {
+    let (secret, hash) = ids::secret();
+    let operation = CreateToken {
+        id: ids::token_id(),
+        hash,
+        description: format!("agent {id}"),
+        subject: Subject::Agent(id),
+        ttl_ms: None,
+        login: None,
+        is_permanent: false,
+        renewal_key: None,
+    };
+    let token_hash = ids::secret_hash(&regent_node::auth::caller::bearer_token(request.headers())?);
+    let is_join_token = |state: &regent_state::State| {
+        let token = state.token_by_hash(&token_hash)?;
+        Some(matches!(token.subject, Subject::Join(_)))
+    };
+    // If this node does not know the token, it may have been created through another node.
+    let uses_join_token = match is_join_token(&api.node().view().state) {
+        Some(uses_join_token) => uses_join_token,
+        None => is_join_token(&api.read().await?.state) == Some(true),
+    };
+    if uses_join_token {
+        let operation = Operation::EnrolAgent {
+            join: token_hash,
+            token: operation,
+        };
+        let proposal = Proposal {
+            caller: Caller::Node(api.id()),
+            idempotency: None,
+            operation,
+        };
+        let done = Committed::from_proposal(api.propose(proposal).await?);
+        let done = done.map_err(|(rejection, revision)| ApiError::from(rejection).at(revision))?;
+        return crate::tokens::created_reply(&api, &done, secret);
+    }
+    let request = WriteRequest::from_request(request, &api).await?;
+    let done = request.propose(Operation::CreateToken(operation)).await?;
+    crate::tokens::created_reply(&request.api, &done, secret)
+}
+
+/// Converts agents, and adds their heartbeats and disks, which are not replicated. Omits those if their node does not answer.
+async fn live_views(
+    request: &ReadRequest,
+    snapshot: &ReadView,
+    records: &[&Arc<record::Agent>],
+) -> Vec<api::Agent> {
+    let mut agents: Vec<_> = records
+        .iter()
+        .map(|agent| view_for(&snapshot.caller, agent, snapshot.state()))
+        .collect();
+    if !snapshot.ask_leader || agents.is_empty() {
+        return agents;
+    }
+    let ids: Vec<_> = agents.iter().map(|agent| agent.agent_id.clone()).collect();
+    let mut connections = HashMap::<_, Vec<_>>::new();
+    for agent in &agents {
+        if let Some((node, epoch)) = agent.node.zip(agent.epoch) {
+            connections
+                .entry(node)
+                .or_default()
+                .push((agent.agent_id.clone(), epoch));
+        }
+    }
+    let client = request.api.leader();
+    let disks = connections
+        .into_iter()
+        .map(|(node, agents)| client.agent_disks(node, agents));
+    let (times, disks) = tokio::join!(client.last_contact(&ids), join_all(disks));
+    let times = times.inspect_err(
+        |error| tracing::debug!(%error, "failed to read heartbeats from the leader; omitting them"),
+    );
+    let mut times = times.into_iter().flatten();
+    let disks: HashMap<_, _> = disks.into_iter().flatten().collect();
+    for agent in &mut agents {
+        agent.last_heartbeat = times.next().flatten().map(Time);
+        let disk = disks.get(&agent.agent_id);
+        (agent.disk_free, agent.disk_total) = disk.copied().unzip();
+    }
+    agents
+}
+
+fn agent_reply(request: &WriteRequest, done: &Committed) -> Result<Response> {
+    let agent = done.record::<record::Agent>()?;
+    let latest = request.api.node().view();
+    let body = view_for(&request.caller, agent, &latest.state);
+    Ok(response::record(
+        done.status(),
+        done.revision,
+        agent.changed,
+        &body,
+    ))
+}
+
+/// Converts an agent. Only operators get the progress of a drain, which names homes and their files.
+fn view_for(caller: &AuthenticatedCaller, record: &record::Agent, state: &regent_state::State) -> api::Agent {
+    let mut agent = view(record, state);
+    if !caller.may(state, Permission::ListHomes(None)) {
+        agent.drain = None;
+    }
+    agent
+}
+
+/// Converts an agent. `state` provides the agent's sessions.
+pub(super) fn view(record: &record::Agent, state: &regent_state::State) -> api::Agent {
+    let active = state.active_sessions(&record.id);
+    let leading = record.leading();
+    let (allowed_users, allowed_groups) = names(record.allowed.as_deref());
+    let (users, groups) = names(record.senders.as_deref());
+    api::Agent {
+        agent_id: record.id.clone(),
+        platform: record.platform.clone(),
+        isolation: isolation(record),
+        region: record.region.clone(),
+        status: if record.is_online() {
+            api::AgentStatus::Online
+        } else {
+            api::AgentStatus::Offline
+        },
+        scheduling: match record.scheduling {
+            Scheduling::Eligible => api::SchedulingState::Eligible,
+            Scheduling::Cordoned => api::SchedulingState::Cordoned,
+            Scheduling::Draining { .. } => api::SchedulingState::Draining,
+        },
+        problem: record.problem().map(str::to_owned),
+        capacity: api::Capacity {
+            max_sessions: record.capacity.max_sessions,
+            cpu: record.capacity.cpu.map(Cpu),
+            memory: record.capacity.memory.map(Memory),
+            gpu: record.capacity.gpu,
+        },
+        allocated: allocated(record.allocated),
+        active_sessions: u32::try_from(active).unwrap_or(u32::MAX),
+        drain: record
+            .is_draining()
+            .then(|| crate::homes::save_status::drain(state, record)),
+        labels: record.labels.clone(),
+        folders: record.capabilities.folders.iter().cloned().collect(),
+        lacks: None,
+        reserved: record.allowed.is_some(),
+        allowed_users,
+        allowed_groups,
+        senders: api::Senders { users, groups },
+        metadata: stored_json::object(&record.metadata),
+        node: leading.map(|connection| connection.node),
+        epoch: leading.map(|connection| connection.epoch),
+        token: record.leader.as_ref().map(|(_, token)| *token),
+        last_heartbeat: None,
+        disk_free: None,
+        disk_total: None,
+        connected_at: leading.map(|connection| connection.connected_at.into()),
+        refused_boots: record.copies.iter().map(|copy| copy.boot.clone()).collect(),
+        replicas: record
+            .connections
+            .iter()
+            .map(|(name, connection)| api::AgentReplica {
+                name: name.clone(),
+                node: connection.node,
+                token_id: connection.token.clone(),
+                address: connection.address.clone(),
+                boot_id: connection.boot.clone(),
+                leader: record.leader.as_ref().is_some_and(|(leader, _)| leader == name),
+            })
+            .collect(),
+    }
+}
+
+pub(super) fn isolation(record: &record::Agent) -> Option<api::Isolation> {
+    record.capabilities.isolation.map(|isolation| match isolation {
+        record::Isolation::None => api::Isolation::None,
+        record::Isolation::Sandbox => api::Isolation::Sandbox,
+        record::Isolation::Container => api::Isolation::Container,
+    })
+}

@@ -1,0 +1,362 @@
+//! Serves `/commands`: commands for agents and their results.
+//!
+//! Users see the commands that they have sent and those of their own sessions. Operators see all.
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use regent_node::api::error::{ApiError, Result, find};
+use regent_node::api::openapi::{ReadProblems, WriteProblems};
+use regent_node::api::paging::{Keys, Page, contains};
+use regent_node::api::query::{Consistency, Name, NoQuery, Query, Read};
+use regent_node::api::{response, validate};
+use regent_node::ids;
+use regent_node::request::{Committed, ReadRequest, WriteRequest};
+use regent_state::limits::MAX_ACTION;
+use regent_state::operation::CreateCommand;
+use regent_state::record::{self, CommandState};
+use regent_state::{Operation, Permission, State};
+use regent_types::command::{self as api, CommandStatus};
+use regent_types::duration::HumanDuration;
+use regent_types::{AgentId, CommandId, Revision, SessionName, Time};
+use serde::Deserialize;
+use serde_json::Value;
+use utoipa::IntoParams;
+
+use crate::stored_json;
+use crate::wait::Wait;
+
+/// Query of `GET /commands`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ListCommands {
+    /// Only commands for this agent.
+    agent: Option<AgentId>,
+    /// Only commands of this session.
+    session: Option<SessionName>,
+    /// Only commands with this status.
+    #[param(inline)]
+    status: Option<CommandStatus>,
+    /// Maximum number of records per page: 1 to 1000 [default: 100].
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<usize>,
+    /// `nextCursor` of the previous page.
+    cursor: Option<String>,
+    /// `linearizable` (default) sees every write acknowledged before the request. `stale` reads the state of this node,
+    /// even without a quorum.
+    #[serde(default)]
+    #[param(inline)]
+    consistency: Consistency,
+    /// Minimum revision to read, such as the `X-Regent-Index` of an earlier response.
+    #[param(value_type = Option<u64>)]
+    min_index: Option<Revision>,
+}
+
+/// List commands
+///
+/// Sorted by creation, oldest first. Users see those that they have sent and those of their own sessions, operators all.
+#[utoipa::path(get, path = "/api/v1/commands", tag = "commands", operation_id = "listCommands",
+    params(ListCommands),
+    responses((status = 200, description = "One page", body = api::CommandList), ReadProblems))]
+pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>) -> Result<Response> {
+    let page = Page::new("commands", query.limit, query.cursor.as_deref())?;
+    let snapshot = request
+        .view(Read {
+            consistency: query.consistency,
+            min_index: query.min_index,
+        })
+        .await?;
+    let state = snapshot.state();
+    let matches_query = |command: &&Arc<record::Command>| {
+        snapshot.may(Permission::ReadCommand(command))
+            && query.agent.as_ref().is_none_or(|agent| command.agent == *agent)
+            && query.status.is_none_or(|status| command.state.status() == status)
+    };
+    // The table is sorted by random ids; `seq` is the order of creation.
+    let mut records: Vec<&Arc<record::Command>> = match &query.session {
+        Some(session) => state.commands_named(session).filter(matches_query).collect(),
+        None => state.commands().values().filter(matches_query).collect(),
+    };
+    records.sort_unstable_by_key(|command| command.seq);
+    let key = |command: &&Arc<record::Command>| format!("{:020}.{:010}", command.seq.0.0, command.seq.1);
+    let records = |keys: Keys<'_>| {
+        let before = records.partition_point(|command| !contains(keys, &key(command)));
+        records.into_iter().skip(before)
+    };
+    let (records, total, next_cursor) = page.take(records, key);
+    let commands = records.into_iter().map(|command| view(command)).collect();
+    Ok(response::json(
+        StatusCode::OK,
+        snapshot.revision(),
+        &api::CommandList {
+            commands,
+            total,
+            next_cursor,
+        },
+    ))
+}
+
+/// Get a command
+///
+/// Requires the command's sender, the user of its session, or an operator.
+#[utoipa::path(get, path = "/api/v1/commands/{id}", tag = "commands", operation_id = "getCommand",
+    params(("id" = CommandId, Path, description = "Command id"), Read),
+    responses((status = 200, description = "The command", body = api::Command), ReadProblems))]
+pub(super) async fn get(
+    request: ReadRequest,
+    Name(id): Name<CommandId>,
+    Query(read): Query<Read>,
+) -> Result<Response> {
+    let snapshot = request.view(read).await?;
+    let record = find::<record::Command>(snapshot.state(), &id)?;
+    snapshot.authorize(Permission::ReadCommand(record))?;
+    Ok(response::record(
+        StatusCode::OK,
+        snapshot.revision(),
+        record.changed,
+        &view(record),
+    ))
+}
+
+/// Query of [`send`].
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct SendQuery {
+    /// Answer when the command has ended, but after this time at the latest: up to `5m` [default: at once]. Check `status` in
+    /// the response. To wait again, repeat the request with the same `Idempotency-Key`.
+    #[param(value_type = Option<String>, example = "30s")]
+    wait: Option<HumanDuration>,
+}
+
+/// Send a command to an agent
+///
+/// Queues an action for the agent's leading replica. It runs at least once, and can run again on another replica. The agent's
+/// `senders` may send custom actions, and name only their own sessions; all else requires the role operator.
+#[utoipa::path(post, path = "/api/v1/agents/{id}/commands", tag = "commands", operation_id = "sendCommand",
+    request_body = api::CreateCommand,
+    params(("id" = AgentId, Path, description = "Agent id"), SendQuery,
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    responses((status = 202, description = "The command: `pending`, or its status after `wait`", body = api::Command), WriteProblems))]
+pub(super) async fn send(
+    Name(agent): Name<AgentId>,
+    Query(query): Query<SendQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let wait = Wait::admit(query.wait, &request.caller)?;
+    let body: api::CreateCommand = request.json()?;
+    check_command(&body)?;
+    let operation = CreateCommand {
+        id: ids::command_id(),
+        agent,
+        session: body.session_id,
+        payload: validate::json("payload", &body.payload)?,
+        expires_ms: validate::span("expiresIn", body.expires_in)?,
+        action: body.action.into(),
+    };
+    let done = request.propose(Operation::CreateCommand(operation)).await?;
+    let id = &done.record::<record::Command>()?.id;
+
+    let has_ended = |state: &State| state.command(id).is_none_or(|command| command.state.is_final());
+    if let Some(wait) = wait
+        && let Some(latest) = wait.until(&request, done.revision, &has_ended).await
+        && let Some(command) = latest.state().command(id)
+        && latest.may(Permission::ReadCommand(command))
+    {
+        return Ok(response::record(
+            StatusCode::ACCEPTED,
+            latest.revision(),
+            command.changed,
+            &view(command),
+        ));
+    }
+    command_reply(StatusCode::ACCEPTED, &done)
+}
+
+fn check_command(body: &api::CreateCommand) -> Result<()> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
+    if !(1..=MAX_ACTION).contains(&body.action.len()) || !body.action.bytes().all(is_allowed) {
+        let message = format!("must have 1 to {MAX_ACTION} characters: letters, digits, `.`, `_` or `-`");
+        return Err(ApiError::field("action", message));
+    }
+    if body.action == "stop_session" && body.payload["deletePVC"] == true {
+        return Err(ApiError::field(
+            "payload.deletePVC",
+            "is not supported; delete the session, and then its home",
+        ));
+    }
+
+    // Agents read the session from this field, and those in Go ignore its case.
+    let mut fields = body.payload.as_object().into_iter().flatten();
+    let is_own = |value: &Value| {
+        body.session_id
+            .as_ref()
+            .is_some_and(|name| value == name.as_str())
+    };
+    if fields.any(|(key, value)| key.to_uppercase() == "SESSIONID" && !is_own(value)) {
+        return Err(ApiError::field(
+            "payload.sessionId",
+            "is reserved; name a session of this agent in `sessionId` of the command, or rename the field",
+        ));
+    }
+    Ok(())
+}
+
+/// Cancel a command
+///
+/// Answers 409 if the agent has already acknowledged the command. Requires its sender, or an operator.
+#[utoipa::path(post, path = "/api/v1/commands/{id}/cancel", tag = "commands", operation_id = "cancelCommand",
+    params(("id" = CommandId, Path, description = "Command id"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    responses((status = 200, description = "The command", body = api::Command), WriteProblems))]
+pub(super) async fn cancel(
+    Name(id): Name<CommandId>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let done = request.propose(Operation::CancelCommand { id }).await?;
+    command_reply(StatusCode::OK, &done)
+}
+
+/// Retry a command
+///
+/// Queues a failed, cancelled or expired command again, as a new run. Requires the role operator.
+#[utoipa::path(post, path = "/api/v1/commands/{id}/retry", tag = "commands", operation_id = "retryCommand",
+    params(("id" = CommandId, Path, description = "Command id"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    responses((status = 202, description = "The command", body = api::Command), WriteProblems))]
+pub(super) async fn retry(
+    Name(id): Name<CommandId>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let done = request.propose(Operation::RetryCommand { id }).await?;
+    command_reply(StatusCode::ACCEPTED, &done)
+}
+
+fn command_reply(status: StatusCode, done: &Committed) -> Result<Response> {
+    let record = done.record::<record::Command>()?;
+    Ok(response::record(
+        status,
+        done.revision,
+        record.changed,
+        &view(record),
+    ))
+}
+
+pub(super) fn view(record: &record::Command) -> api::Command {
+    let status = record.state.status();
+    // A pending retry shows why the last attempt failed. A completed command shows no error.
+    let last_error = || record.last_error.as_deref().map(str::to_owned);
+    let (error, result) = match &record.state {
+        CommandState::Completed { result, .. } => (None, stored_json::parse(result)),
+        CommandState::Failed { error, .. } => (Some(error.to_string()), Value::Null),
+        CommandState::Cancelled { reason, .. } if !reason.is_empty() => {
+            (Some(reason.to_string()), Value::Null)
+        }
+        CommandState::Pending { .. }
+        | CommandState::Sent { .. }
+        | CommandState::Acknowledged { .. }
+        | CommandState::Cancelled { .. }
+        | CommandState::Expired { .. } => (last_error(), Value::Null),
+    };
+    api::Command {
+        command_id: record.id.clone(),
+        agent_id: record.agent.clone(),
+        session_id: record.session.clone(),
+        action: record.action.as_str().to_owned(),
+        payload: match &record.payload {
+            record::Payload::None => Value::Null,
+            record::Payload::Custom(custom) => stored_json::parse(&custom.json),
+            record::Payload::CreateHome(id)
+            | record::Payload::UseHome(id)
+            | record::Payload::MeasureHome(id)
+            | record::Payload::RemoveHome(id) => serde_json::json!({ "homeId": id }),
+        },
+        sender: record.custom().map(|custom| custom.sender.clone()),
+        status,
+        run: record.run,
+        attempts: record.attempts,
+        error,
+        created_at: record.created_at.into(),
+        sent_at: record.sent_at.map(Time::from),
+        acknowledged_at: record.acknowledged_at.map(Time::from),
+        completed_at: record.state.ended_at().map(Time::from),
+        result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use regent_state::record::{Deadline, Timestamp};
+
+    use super::*;
+
+    fn command_record(state: CommandState, last_error: Option<&str>) -> record::Command {
+        record::Command {
+            id: CommandId::new("cmd-1").unwrap(),
+            seq: (Revision(1), 0),
+            agent: AgentId::new("dev").unwrap(),
+            session: None,
+            generation: 0,
+            action: record::Action::Custom("ping".into()),
+            payload: record::Payload::None,
+            start: regent_types::StartId::default(),
+            state,
+            run: 1,
+            attempts: 0,
+            unanswered: 0,
+            automatic_runs: 0,
+            last_error: last_error.map(Into::into),
+            expires_at: None,
+            created_at: Timestamp(0),
+            sent_at: None,
+            acknowledged_at: None,
+            changed: Revision(1),
+        }
+    }
+
+    /// StreamSpace fault 2: a missing error message made all pending commands unreadable.
+    #[test]
+    fn pending_command_has_a_null_error() {
+        let shown = view(&command_record(
+            CommandState::Pending {
+                not_before: Deadline(0),
+            },
+            None,
+        ));
+        let shown = serde_json::to_value(&shown).unwrap();
+        assert!(shown["error"].is_null() && shown.as_object().unwrap().contains_key("error"));
+        assert_eq!(shown["status"], "pending");
+    }
+
+    #[test]
+    fn completed_command_shows_no_earlier_error() {
+        let done = CommandState::Completed {
+            result: "{\"a\":1}".into(),
+            at: Timestamp(5),
+        };
+        let shown = view(&command_record(done, Some("first run failed")));
+        assert_eq!((shown.error, shown.completed_at), (None, Some(Time(5))));
+        assert_eq!(shown.result["a"], 1);
+        let again = view(&command_record(
+            CommandState::Pending {
+                not_before: Deadline(0),
+            },
+            Some("first run failed"),
+        ));
+        assert_eq!(again.error.as_deref(), Some("first run failed"));
+    }
+
+    #[test]
+    fn invalid_json_from_an_agent_becomes_null() {
+        let done = CommandState::Completed {
+            result: "{broken".into(),
+            at: Timestamp(5),
+        };
+        assert_eq!(view(&command_record(done, None)).result, Value::Null);
+        assert_eq!(stored_json::object(""), serde_json::json!({}));
+    }
+}

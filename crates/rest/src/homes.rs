@@ -1,0 +1,263 @@
+//! Serves `/homes`: the home directories that do not end with a session.
+
+pub(crate) mod save_status;
+pub(crate) mod saved_files;
+pub(crate) mod snapshots;
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use regent_node::api::error::Result;
+use regent_node::api::openapi::{ReadProblems, WriteProblems};
+use regent_node::api::paging::{self, Page};
+use regent_node::api::query::{Consistency, Name, Query, Read};
+use regent_node::api::response;
+use regent_node::auth::caller::AuthenticatedCaller;
+use regent_node::request::{ReadRequest, WriteRequest};
+use regent_state::operation::HomePath;
+use regent_state::record::{self, HomeState};
+use regent_state::{Operation, Permission, State};
+use regent_types::{AgentId, HomeName, Revision, UserName, home as api};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+/// Query of `GET /homes`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ListHomes {
+    /// Only homes of this user. Another user's homes require the role operator.
+    user: Option<UserName>,
+    /// Only homes on this agent.
+    agent: Option<AgentId>,
+    /// Maximum number of records per page: 1 to 1000 [default: 100].
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<usize>,
+    /// `nextCursor` of the previous page.
+    cursor: Option<String>,
+    /// `linearizable` (default) sees every write acknowledged before the request. `stale` reads the state of this node,
+    /// even without a quorum.
+    #[serde(default)]
+    #[param(inline)]
+    consistency: Consistency,
+    /// Minimum revision to read, such as the `X-Regent-Index` of an earlier response.
+    #[param(value_type = Option<u64>)]
+    min_index: Option<Revision>,
+}
+
+/// Query of the requests about one home.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Owner {
+    /// Owner of the home [default: the caller]. Not needed if the name contains `~`.
+    pub(super) user: Option<UserName>,
+}
+
+impl Owner {
+    pub(super) fn path(self, caller: &AuthenticatedCaller, name: HomeName) -> Result<HomePath> {
+        let user = self.user.map_or_else(|| caller.user().cloned(), Ok)?;
+        Ok(HomePath { user, name })
+    }
+}
+
+/// List homes
+///
+/// Oldest first. Users see their own homes, operators also those of others, and admins also unknown ones and those of deleted
+/// users. The temporary home of a session is not listed.
+#[utoipa::path(get, path = "/api/v1/homes", tag = "homes", operation_id = "listHomes",
+    params(ListHomes),
+    responses((status = 200, description = "One page", body = api::HomeList), ReadProblems))]
+pub(super) async fn list(request: ReadRequest, Query(query): Query<ListHomes>) -> Result<Response> {
+    let page = Page::new("homes", query.limit, query.cursor.as_deref())?;
+    let consistency = query.consistency;
+    let min_index = query.min_index;
+    let snapshot = request
+        .view(Read {
+            consistency,
+            min_index,
+        })
+        .await?;
+    let state = snapshot.state();
+    let is_operator = snapshot.may(Permission::ListHomes(None));
+    let owner = match &query.user {
+        None if !is_operator => Some(snapshot.caller.user()?),
+        user => user.as_ref(),
+    };
+    snapshot.authorize(Permission::ListHomes(owner))?;
+    let mut homes: Vec<&Arc<record::Home>> = match owner.and_then(|name| state.user(name)) {
+        Some(user) if !is_operator => state.homes_of_user(user.id).collect(),
+        _ => state.homes().values().collect(),
+    };
+    homes.retain(|home| {
+        !home.is_temporary()
+            && owner.is_none_or(|name| home.user == *name)
+            && query
+                .agent
+                .as_ref()
+                .is_none_or(|agent| home.files.agent() == Some(agent))
+            && snapshot.may(Permission::ReadHome(home))
+    });
+    homes.sort_by_key(|home| home.id);
+    let key = |home: &&Arc<record::Home>| format!("{:020}", home.id.0);
+    let (homes, total, next_cursor) = page.take(
+        |keys| {
+            homes
+                .into_iter()
+                .filter(move |home| paging::contains(keys, &key(home)))
+        },
+        key,
+    );
+    let body = api::HomeList {
+        homes: homes.into_iter().map(|home| view_in(state, home)).collect(),
+        total,
+        next_cursor,
+    };
+    Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
+}
+
+/// Get a home
+///
+/// Requires its owner or an operator. A home without an owner requires an admin.
+#[utoipa::path(get, path = "/api/v1/homes/{name}", tag = "homes", operation_id = "getHome",
+    params(("name" = HomeName, Path, description = "Name of the home"), Owner),
+    responses((status = 200, description = "The home", body = api::Home), ReadProblems))]
+pub(super) async fn get(
+    request: ReadRequest,
+    Name(name): Name<HomeName>,
+    Query(owner): Query<Owner>,
+) -> Result<Response> {
+    let snapshot = request.view(Read::default()).await?;
+    let path = owner.path(&snapshot.caller, name)?;
+    snapshot.authorize(Permission::ListHomes(Some(&path.user)))?;
+    let home = snapshot.state().find_home(&path)?;
+    snapshot.authorize(Permission::ReadHome(home))?;
+    let body = view_in(snapshot.state(), home);
+    Ok(response::record(
+        StatusCode::OK,
+        snapshot.revision(),
+        home.changed,
+        &body,
+    ))
+}
+
+/// Query of `DELETE /homes/{name}`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Deletion {
+    /// Owner of the home [default: the caller]. Not needed if the name contains `~`.
+    user: Option<UserName>,
+    /// Deletes its files and saves for good, also if it is in the trash. Requires the role admin if it has a save.
+    #[serde(default)]
+    now: bool,
+}
+
+/// Delete a home
+///
+/// A persistent or saved home stays in the trash for 7 days, as `NAME~ID`. Any other one is `deleting` until its agent has confirmed the
+/// deletion. The name is free immediately. Answers 409 `home_in_use` while a session uses it.
+#[utoipa::path(delete, path = "/api/v1/homes/{name}", tag = "homes", operation_id = "deleteHome",
+    params(("name" = HomeName, Path, description = "Name of the home"), Deletion,
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    responses((status = 202, description = "The home is being deleted", body = api::Home), WriteProblems))]
+pub(super) async fn delete(
+    Name(name): Name<HomeName>,
+    Query(Deletion { user, now }): Query<Deletion>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let path = Owner { user }.path(&request.caller, name)?;
+    let operation = if now {
+        Operation::DeleteHome(path)
+    } else {
+        Operation::TrashHome(path)
+    };
+    propose(&request, operation, StatusCode::ACCEPTED).await
+}
+
+/// Undelete a home
+///
+/// Takes a home out of the trash, with its snapshots and its history. Answers 409 if another home has its name by now.
+#[utoipa::path(post, path = "/api/v1/homes/{name}/undelete", tag = "homes", operation_id = "undeleteHome",
+    request_body = Option<api::UndeleteHome>,
+    params(("name" = HomeName, Path, description = "Name in the trash, or the former name of the home that was deleted last"), Owner),
+    responses((status = 200, description = "The home", body = api::Home), WriteProblems))]
+pub(super) async fn undelete(
+    Name(name): Name<HomeName>,
+    Query(owner): Query<Owner>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let path = owner.path(&request.caller, name)?;
+    let api::UndeleteHome { name } = request.json_or_default()?;
+    propose(&request, Operation::UndeleteHome(path, name), StatusCode::OK).await
+}
+
+/// Assign a home
+///
+/// Gives a home to a user as a persistent one, for example an `unknown` home after a restore. The user can then read all
+/// its files if the template allows programs now. Requires the role operator, or admin for a home without an owner.
+#[utoipa::path(post, path = "/api/v1/homes/{name}/assign", tag = "homes", operation_id = "assignHome",
+    request_body = api::AssignHome,
+    params(("name" = HomeName, Path, description = "Name of the home"), Owner),
+    responses((status = 200, description = "The home", body = api::Home), WriteProblems))]
+pub(super) async fn assign(
+    Name(name): Name<HomeName>,
+    Query(owner): Query<Owner>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let home = owner.path(&request.caller, name)?;
+    let api::AssignHome { user, name } = request.json()?;
+    propose(
+        &request,
+        Operation::AssignHome { home, user, name },
+        StatusCode::OK,
+    )
+    .await
+}
+
+async fn propose(request: &WriteRequest, operation: Operation, status: StatusCode) -> Result<Response> {
+    let done = request.propose(operation).await?;
+    let home = done.record::<record::Home>()?;
+    Ok(response::record(status, done.revision, home.changed, &view(home)))
+}
+
+pub(super) fn view_in(state: &State, home: &record::Home) -> api::Home {
+    let saves = state.saves(&home.id);
+    api::Home {
+        saves: saves
+            .map(|saves| crate::homes::save_status::view(saves, Some(state)))
+            .unwrap_or_default(),
+        bytes: (saves.and_then(|saves| saves.history.latest.as_ref()))
+            .map(|save| save.bytes)
+            .or(home.bytes),
+        session: state.session_in(home).map(|session| session.name.clone()),
+        bound: state.is_bound(home),
+        ..view(home)
+    }
+}
+
+pub(super) fn view(home: &record::Home) -> api::Home {
+    api::Home {
+        name: home.name.clone(),
+        id: home.id,
+        user: home.user.clone(),
+        template: home.template.clone(),
+        locked: home.is_locked,
+        bound: home.is_bound,
+        state: match home.state {
+            HomeState::Persistent => api::HomeState::Persistent,
+            HomeState::Expiring { .. } | HomeState::Temporary => api::HomeState::Expiring,
+            HomeState::Trashed(_) => api::HomeState::Trashed,
+            HomeState::Unknown => api::HomeState::Unknown,
+            HomeState::Deleting => api::HomeState::Deleting,
+        },
+        kept_until: home.kept_until().map(Into::into),
+        agent_id: home.files.agent().cloned(),
+        storage: home.storage.clone(),
+        session: None,
+        bytes: home.bytes,
+        created_at: home.created_at.into(),
+        saves: api::HomeSaves::default(),
+    }
+}

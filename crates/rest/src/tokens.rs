@@ -1,0 +1,236 @@
+//! Serves `/tokens`: API tokens and join tokens.
+//!
+//! A secret is returned only once, when the token is created. The cluster stores only its hash.
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use regent_node::api::error::{ApiError, Result};
+use regent_node::api::openapi::{ReadProblems, WriteProblems};
+use regent_node::api::paging::{Page, contains};
+use regent_node::api::query::{Consistency, Name, NoQuery, Query, Read};
+use regent_node::api::{Api, response, validate};
+use regent_node::ids;
+use regent_node::request::{Committed, ReadRequest, WriteRequest};
+use regent_state::operation::CreateToken;
+use regent_state::record::{self, JoinScope, Subject};
+use regent_state::{Operation, Permission, State};
+use regent_tls::{JoinToken, MachineRole};
+use regent_types::{AgentId, Revision, Time, TokenId, UserName, auth as api};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use crate::users;
+
+/// Query of `GET /tokens`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ListTokens {
+    /// Only tokens of this user. Another user's tokens require the role admin.
+    user: Option<UserName>,
+    /// Maximum number of records per page: 1 to 1000 [default: 100].
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<usize>,
+    /// `nextCursor` of the previous page.
+    cursor: Option<String>,
+    /// `linearizable` (default) sees every write acknowledged before the request. `stale` reads the state of this node,
+    /// even without a quorum.
+    #[serde(default)]
+    #[param(inline)]
+    consistency: Consistency,
+    /// Minimum revision to read, such as the `X-Regent-Index` of an earlier response.
+    #[param(value_type = Option<u64>)]
+    min_index: Option<Revision>,
+}
+
+/// List tokens
+///
+/// Sorted by id, without their secrets. Admins see all tokens; others see only their own.
+#[utoipa::path(get, path = "/api/v1/tokens", tag = "users", operation_id = "listTokens",
+    params(ListTokens),
+    responses((status = 200, description = "One page", body = api::TokenList), ReadProblems))]
+pub(super) async fn list(request: ReadRequest, Query(query): Query<ListTokens>) -> Result<Response> {
+    let page = Page::new("tokens", query.limit, query.cursor.as_deref())?;
+    let snapshot = request
+        .view(Read {
+            consistency: query.consistency,
+            min_index: query.min_index,
+        })
+        .await?;
+    let owner = match &query.user {
+        None if !snapshot.may(Permission::ListTokens(None)) => Some(snapshot.caller.user()?),
+        user => user.as_ref(),
+    };
+    snapshot.authorize(Permission::ListTokens(owner))?;
+    let state = snapshot.state();
+    let key = |token: &&Arc<record::ApiToken>| token.id.to_string();
+    let (records, total, next_cursor) = match owner {
+        Some(user) => {
+            let subject = Subject::User(user.clone());
+            let own = state.tokens_of(&subject);
+            page.take(
+                |keys| own.filter(move |token| contains(keys, token.id.as_str())),
+                key,
+            )
+        }
+        None => page.take(
+            |keys| state.tokens().range::<_, str>(keys).map(|(_, token)| token),
+            key,
+        ),
+    };
+    let tokens = records.into_iter().map(|token| view(token, state)).collect();
+    Ok(response::json(
+        StatusCode::OK,
+        snapshot.revision(),
+        &api::TokenList {
+            tokens,
+            total,
+            next_cursor,
+        },
+    ))
+}
+
+/// Create a token
+///
+/// Creates an API token for the caller or, as an admin, for another user. With `join`, creates a join token for
+/// one node (requires the role admin) or for agents (operator). The response contains the secret, which cannot
+/// be retrieved again. An API token ends with the token of this request, unless it is `permanent`.
+#[utoipa::path(post, path = "/api/v1/tokens", tag = "users", operation_id = "createToken",
+    request_body(content = Option<api::CreateToken>, description = "Optional"),
+    params(("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe for 24 h. A retry returns the same token, but without its secret")),
+    responses((status = 201, description = "The token", body = api::ApiToken), WriteProblems))]
+pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
+    let body: api::CreateToken = request.json_or_default()?;
+    validate::word("description", &body.description)?;
+    let ttl_ms = validate::span("expiresIn", body.expires_in)?;
+    let is_for_agents = body.join.as_ref().is_some_and(|join| join.starts_with("agent:"));
+    if body.uses.is_some() && !is_for_agents {
+        return Err(ApiError::field("uses", "is only for join tokens of agents"));
+    }
+    let subject = match (body.join, body.user) {
+        (Some(join), None) => Subject::Join(join_scope(&join, body.uses.unwrap_or(1))?),
+        (Some(_), Some(_)) => {
+            return Err(ApiError::field("join", "cannot be combined with `user`"));
+        }
+        (None, Some(user)) => Subject::User(user),
+        (None, None) => Subject::User(request.caller.user()?.clone()),
+    };
+    let (secret, hash) = ids::secret();
+    let operation = CreateToken {
+        id: ids::token_id(),
+        hash,
+        subject,
+        description: body.description,
+        ttl_ms,
+        login: None,
+        is_permanent: body.permanent,
+        renewal_key: None,
+    };
+    let done = request.propose(Operation::CreateToken(operation)).await?;
+    created_reply(&request.api, &done, secret)
+}
+
+fn join_scope(text: &str, uses: u32) -> Result<JoinScope> {
+    let machine = |name: &str| AgentId::new(name).map_err(|error| ApiError::field("join", error.to_string()));
+    match text.split_once(':') {
+        None if text == "console" => Ok(JoinScope::Console),
+        Some(("node-replacing", name)) => machine(name).map(JoinScope::ReplacingNode),
+        Some(("agent-replacing", name)) => machine(name).map(JoinScope::ReplacingAgent),
+        None if text == "node" => Ok(JoinScope::Node),
+        Some(("agent", pattern)) => Ok(JoinScope::Agent {
+            pattern: pattern.to_owned(),
+            uses,
+        }),
+        _ => Err(ApiError::field(
+            "join",
+            "must be `node`, or `agent:` with an agent id or a prefix and `*`, such as agent:docker-*",
+        )),
+    }
+}
+
+/// Revoke a token
+///
+/// Users can revoke their own tokens. Operators can also revoke tokens of agents, and admins any token. Also revokes
+/// the tokens that were created with it, except permanent ones.
+#[utoipa::path(delete, path = "/api/v1/tokens/{id}", tag = "users", operation_id = "revokeToken",
+    params(("id" = TokenId, Path, description = "Token id")),
+    responses((status = 204, description = "The token was revoked"), WriteProblems))]
+pub(super) async fn delete(
+    Name(id): Name<TokenId>,
+    Query(NoQuery {}): Query<NoQuery>,
+    request: WriteRequest,
+) -> Result<Response> {
+    let done = request.propose(Operation::DeleteToken { id }).await?;
+    Ok(response::no_content(done.revision))
+}
+
+/// Returns the response with a new token and its secret. A retry with the same idempotency key omits the
+/// secret: the cluster stores the hash of the first one, and this one was generated for the retry.
+pub(super) fn created_reply(api: &Api, done: &Committed, secret: String) -> Result<Response> {
+    let record = done.record::<record::ApiToken>()?;
+    let latest = api.node().view();
+    let mut body = view(record, &latest.state);
+    if !done.replayed {
+        body.machine_token = machine_token(api, &record.subject, &secret);
+        body.token = Some(secret);
+    }
+    Ok(response::json(StatusCode::CREATED, done.revision, &body))
+}
+
+fn machine_token(api: &Api, subject: &Subject, secret: &str) -> Option<String> {
+    let role = match subject {
+        Subject::Join(JoinScope::Node | JoinScope::ReplacingNode(_)) => MachineRole::Node,
+        Subject::Join(JoinScope::Agent { .. } | JoinScope::ReplacingAgent(_)) => MachineRole::Agent,
+        Subject::Join(JoinScope::Console) | Subject::User(_) | Subject::Agent(_) => return None,
+    };
+    let members = api.node().status().members.into_iter();
+    let token = JoinToken {
+        role,
+        urls: members
+            .filter(|member| member.reachable)
+            .map(|member| member.http)
+            .collect(),
+        ca_hash: regent_tls::fingerprint(&api.options().keyring()?.ca.certificate),
+        secret: secret.to_owned(),
+    };
+    Some(token.encode())
+}
+
+/// Converts an API token, without its secret. `state` provides the role of its user.
+pub(super) fn view(record: &record::ApiToken, state: &State) -> api::ApiToken {
+    let (user, agent_id, role) = match &record.subject {
+        Subject::User(name) => (
+            Some(name.clone()),
+            None,
+            Some(
+                state
+                    .user(name)
+                    .map_or(api::Role::User, |user| users::role(user.role)),
+            ),
+        ),
+        Subject::Agent(id) => (None, Some(id.clone()), Some(api::Role::Agent)),
+        Subject::Join(_) => (None, None, None),
+    };
+    api::ApiToken {
+        id: record.id.clone(),
+        token: None,
+        machine_token: None,
+        user,
+        agent_id,
+        join: match &record.subject {
+            Subject::Join(scope) => Some(scope.to_string()),
+            Subject::User(_) | Subject::Agent(_) => None,
+        },
+        uses: match &record.subject {
+            Subject::Join(JoinScope::Agent { uses, .. }) => Some(*uses),
+            Subject::Join(_) | Subject::User(_) | Subject::Agent(_) => None,
+        },
+        role,
+        description: record.description.clone(),
+        created_by: record.created_by.clone(),
+        created_at: record.created_at.into(),
+        expires_at: record.expires_at.map(Time::from),
+    }
+}
