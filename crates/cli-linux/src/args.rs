@@ -8,7 +8,9 @@ use std::path::PathBuf;
 use clap::Subcommand;
 
 use crate::agent::config::AgentConfig;
-use crate::recovery::{self, BackupArgs, RecoverArgs, RestoreArgs};
+use crate::recovery::backup::BackupArgs;
+use crate::recovery::recover::RecoverArgs;
+use crate::recovery::{self, RestoreArgs};
 use crate::server::config::ServerConfig;
 use crate::{certificates, debug, dev, hold, install, internal, machine};
 

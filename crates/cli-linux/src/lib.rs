@@ -115,10 +115,10 @@ async fn run_recovery(command: ClusterCommand, global: &GlobalOptions) -> anyhow
     match command {
         ClusterCommand::Backup(args) => {
             let client = regent_cli::connect(global, cluster_client::MEMBERS_INTERVAL).await?;
-            recovery::backup(&client, args, format).await
+            recovery::backup::run(&client, args, format).await
         }
         ClusterCommand::Restore(args) => recovery::restore(args, format).await,
-        ClusterCommand::Recover(args) => recovery::recover(args, format).await,
+        ClusterCommand::Recover(args) => recovery::recover::run(args, format).await,
         ClusterCommand::ReadStore(args) => recovery::store::read(args, format).await,
         ClusterCommand::AdminToken { data } => recovery::admin_token::print(&data, format).await,
     }

@@ -64,7 +64,7 @@ pub fn body(bytes: &[u8]) {
             validate::span("expiresIn", body.expires_in).map(drop)
         }),
         12 => check_body(body, |manifest: &Manifest| {
-            check_stored_json(&templates::stored(manifest)?.text);
+            check_stored_json(&templates::stored::stored(manifest)?.text);
             Ok(())
         }),
         _ => {

@@ -36,7 +36,7 @@ use utoipa::IntoParams;
 use crate::sessions::custom::Customization;
 use crate::sessions::view::{for_guest, program, view, view_in, with_url};
 use crate::sessions::wait::{CreateQuery, await_confirmed_end, settle};
-use crate::templates::{stored_on_host_lost, stored_restart};
+use crate::templates::stored::{stored_on_host_lost, stored_restart};
 use crate::wait::Wait;
 
 /// Attempts to create a session with a generated name and an unchanged template. One almost always suffices.

@@ -4,19 +4,19 @@
 //! that every stored manifest can be parsed.
 
 mod catalogues;
+pub(crate) mod checks;
 mod keys;
 pub(super) mod parameters;
 pub(crate) mod ports;
 mod references;
 mod room;
+pub(crate) mod stored;
 pub(super) mod variables;
 
 use std::sync::Arc;
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use regent_node::api::error::{ApiError, Result};
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
 use regent_node::api::paging::{Keys, PageQuery};
@@ -24,35 +24,28 @@ use regent_node::api::query::{Name, NoQuery, Query, Read};
 use regent_node::api::{response, validate};
 use regent_node::auth::caller::AuthenticatedCaller;
 use regent_node::request::{ReadRequest, ReadView, WriteRequest};
-use regent_state::limits::{MAX_TEXT, MIN_SAVE_INTERVAL_MS};
 use regent_state::operation::PutTemplate;
 use regent_state::record::{self, Timestamp};
 use regent_state::{Operation, Permission, RecordKind, Rejection, State};
-use regent_types::image::ImageReference;
-use regent_types::session::{HostLostPolicy, RestartPolicy, WhenFull};
-use regent_types::template::{self as api, HealthCheck, Manifest, Network};
+use regent_types::session::WhenFull;
+use regent_types::template::{self as api, Manifest};
 use regent_types::{Revision, TemplateName};
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::IntoParams;
 
+use self::stored::{save_rules, stored, stored_icon, stored_on_host_lost, stored_restart};
+
 const API_VERSION: &str = "stream.space/v1alpha1";
 const KIND: &str = "Template";
+/// Length of the name of a container runtime, as for names of Kubernetes objects.
+const MAX_RUNTIME_BYTES: usize = 253;
 /// Entries in each list of a manifest: command, arguments, variables, ports and volume mounts.
 const MAX_ITEMS: usize = 128;
 /// Length of one entry in bytes: an argument, a variable's value, a mount path.
 const MAX_ITEM_BYTES: usize = 8 << 10;
-/// Limits of the durations in a health check, in milliseconds.
-const MIN_CHECK_MS: u64 = 100;
-const MAX_CHECK_MS: u64 = 24 * 3_600_000;
-/// Length of a manifest in bytes. Every session stores a copy.
-const MAX_MANIFEST_BYTES: usize = 64 << 10;
 /// Bytes of icons and manifests after which a page of templates ends.
 const MAX_PAGE_BYTES: usize = 2 << 20;
-/// Minimum size of `/dev/shm` in bytes. A smaller number probably lacks its unit.
-const MIN_SHM_BYTES: u64 = 1 << 20;
-/// Length of the name of a container runtime, as for names of Kubernetes objects.
-const MAX_RUNTIME_BYTES: usize = 253;
 /// Default CPU of a session in thousandths of a core.
 const DEFAULT_CPU: u64 = 500;
 /// Default memory of a session in bytes.
@@ -293,54 +286,6 @@ async fn put_manifest(
     ))
 }
 
-fn save_rules(spec: &api::ManifestSpec) -> Result<Option<record::SaveRules>> {
-    let interval = validate::span("spec.saveInterval", spec.save_interval)?;
-    if spec.save_interval.is_some() && interval < Some(MIN_SAVE_INTERVAL_MS) {
-        return Err(ApiError::field(
-            "spec.saveInterval",
-            "must be at least 5s; `save: false` turns saves off",
-        ));
-    }
-    if spec.save_exclude.iter().map(|line| line.len() + 1).sum::<usize>() > MAX_TEXT {
-        return Err(ApiError::field(
-            "spec.saveExclude",
-            format!("must have at most {MAX_TEXT} bytes"),
-        ));
-    }
-    let mut patterns = ignore::gitignore::GitignoreBuilder::new(".");
-    for line in &spec.save_exclude {
-        patterns
-            .add_line(None, line)
-            .map_err(|error| ApiError::field("spec.saveExclude", error.to_string()))?;
-    }
-    let rules = record::SaveRules {
-        is_disabled: spec.save == Some(false),
-        interval,
-        exclude: spec.save_exclude.clone(),
-        needs_exact: spec.restore_exact,
-    };
-    Ok(Some(rules).filter(|rules| *rules != record::SaveRules::default()))
-}
-
-/// Validates the `data:` URL of an icon. Returns it with the media type of its content.
-fn stored_icon(url: &str) -> Result<Option<String>> {
-    if url.is_empty() {
-        return Ok(None);
-    }
-    let encoded = url
-        .split_once(";base64,")
-        .map(|(_, encoded)| encoded.replace(char::is_whitespace, ""));
-    let image = encoded.as_ref().and_then(|encoded| STANDARD.decode(encoded).ok());
-    let Some((encoded, image)) = encoded.zip(image) else {
-        return Err(ApiError::field(
-            "spec.icon",
-            "must have the form data:image/TYPE;base64,IMAGE",
-        ));
-    };
-    let media_type = api::icon_type(&image).map_err(|why| ApiError::field("spec.icon", why))?;
-    Ok(Some(format!("data:{media_type};base64,{encoded}")))
-}
-
 /// Delete a template
 ///
 /// Existing sessions keep their copy of the manifest. Requires the role operator.
@@ -354,244 +299,6 @@ pub(super) async fn delete(
 ) -> Result<Response> {
     let done = request.propose(Operation::DeleteTemplate { name }).await?;
     Ok(response::no_content(done.revision))
-}
-
-/// Validates a manifest and converts it for the state.
-pub(super) fn stored(manifest: &Manifest) -> Result<record::Manifest> {
-    check(manifest)?;
-    let text = serde_json::to_string(manifest)
-        .map_err(|error| ApiError::internal(format!("failed to serialize the manifest: {error}")))?;
-    if text.len() > MAX_MANIFEST_BYTES {
-        return Err(ApiError::field(
-            "body",
-            format!("a manifest may have at most {MAX_MANIFEST_BYTES} bytes"),
-        ));
-    }
-    Ok(record::Manifest {
-        text: text.into(),
-        needs: (&manifest.spec).into(),
-    })
-}
-
-/// Rejects a manifest that no runtime could start or that is ambiguous. The error names the field.
-fn check(manifest: &Manifest) -> Result<()> {
-    let spec = &manifest.spec;
-    if manifest.api_version != API_VERSION {
-        return Err(ApiError::field("apiVersion", format!("must be {API_VERSION}")));
-    }
-    if manifest.kind != KIND {
-        return Err(ApiError::field("kind", format!("must be {KIND}")));
-    }
-    validate::labels("metadata.labels", &manifest.metadata.labels)?;
-    if spec.base_image.is_empty() && spec.command.is_empty() {
-        return Err(ApiError::field(
-            "spec",
-            "requires `baseImage`, or `command` to run a process without an image",
-        ));
-    }
-    check_count("spec.allowedNetworks", spec.allowed_networks.len())?;
-    if !spec.allowed_networks.is_empty() && matches!(spec.network, Some(Network::Outbound | Network::None)) {
-        return Err(ApiError::field(
-            "spec.allowedNetworks",
-            "has an effect only with `network: public` or `restricted`; use `restricted` to allow nothing else",
-        ));
-    }
-    check_count("spec.allowedImages", spec.allowed_images.len())?;
-    if !spec.base_image.is_empty() {
-        check_image("spec.baseImage", &spec.base_image)?;
-    }
-    if spec
-        .security
-        .runtime
-        .as_deref()
-        .is_some_and(|name| !is_object_name(name))
-    {
-        let message = format!(
-            "must be a name such as runsc: up to {MAX_RUNTIME_BYTES} letters, digits, `.`, `_` or `-`"
-        );
-        return Err(ApiError::field("spec.security.runtime", message));
-    }
-    if spec.security.start_as_root == Some(true) && spec.security.run_as_user.is_some_and(|user| user != 0) {
-        return Err(ApiError::field(
-            "spec.security.startAsRoot",
-            "contradicts `runAsUser`: remove one of them",
-        ));
-    }
-    if spec.shm_size.is_some_and(|size| size.0 < MIN_SHM_BYTES) {
-        return Err(ApiError::field("spec.shmSize", "must be at least 1Mi"));
-    }
-    check_count("spec.tags", spec.tags.len())?;
-    check_count("spec.command", spec.command.len())?;
-    check_count("spec.args", spec.args.len())?;
-    check_count("spec.env", spec.env.len())?;
-    check_count("spec.ports", spec.ports.len())?;
-    check_count("spec.volumeMounts", spec.volume_mounts.len())?;
-    if spec.command.first().is_some_and(String::is_empty) {
-        return Err(ApiError::field("spec.command[0]", "must not be empty"));
-    }
-    for (n, word) in spec.command.iter().enumerate() {
-        check_text(&format!("spec.command[{n}]"), word)?;
-    }
-    for (n, word) in spec.args.iter().enumerate() {
-        check_text(&format!("spec.args[{n}]"), word)?;
-    }
-    for (n, env) in spec.env.iter().enumerate() {
-        let field = format!("spec.env[{n}]");
-        if env.name.is_empty() || env.name.contains('=') {
-            return Err(ApiError::field(
-                format!("{field}.name"),
-                "must not be empty or contain `=`",
-            ));
-        }
-        check_text(&format!("{field}.name"), &env.name)?;
-        check_text(&format!("{field}.value"), &env.value)?;
-    }
-    crate::templates::ports::check(spec)?;
-    check_pod(spec)?;
-    for (n, mount) in spec.volume_mounts.iter().enumerate() {
-        if !mount.mount_path.starts_with('/') {
-            return Err(ApiError::field(
-                format!("spec.volumeMounts[{n}].mountPath"),
-                "must be an absolute path",
-            ));
-        }
-        check_text(&format!("spec.volumeMounts[{n}].mountPath"), &mount.mount_path)?;
-    }
-    match &spec.health_check {
-        Some(check) => check_health_check(check, !spec.ports.is_empty()),
-        None => Ok(()),
-    }
-}
-
-/// Checks the outline of the settings for Kubernetes. The agent checks the resulting pod, because it has the permissions.
-fn check_pod(spec: &api::ManifestSpec) -> Result<()> {
-    if spec.base_image.is_empty() && (!spec.pod_template.is_empty() || spec.storage_class.is_some()) {
-        return Err(ApiError::field(
-            "spec.baseImage",
-            "is required with `podTemplate` and `storageClass`",
-        ));
-    }
-    if spec
-        .storage_class
-        .as_deref()
-        .is_some_and(|name| !is_object_name(name))
-    {
-        return Err(ApiError::field(
-            "spec.storageClass",
-            "must be the name of a storage class",
-        ));
-    }
-    for (key, value) in &spec.pod_template {
-        if !matches!(key.as_str(), "metadata" | "spec") || !value.is_object() {
-            return Err(ApiError::field(
-                "spec.podTemplate",
-                "takes only the objects `metadata` and `spec`, as a pod has them",
-            ));
-        }
-        validate::json("spec.podTemplate", value)?;
-    }
-    Ok(())
-}
-
-fn check_health_check(check: &HealthCheck, has_ports: bool) -> Result<()> {
-    let invalid =
-        |field: &str, message: &str| Err(ApiError::field(format!("spec.healthCheck{field}"), message));
-    let port = match (&check.http, &check.tcp, &*check.command) {
-        (Some(http), None, []) => Some((".http.port", http.port)),
-        (None, Some(tcp), []) => Some((".tcp.port", tcp.port)),
-        (None, None, [program, ..]) if !program.is_empty() => None,
-        _ => return invalid("", "requires exactly one of `http`, `tcp` and `command`"),
-    };
-    match port {
-        Some((field, Some(0))) => return invalid(field, "must be from 1 to 65535"),
-        Some((field, None)) if !has_ports => {
-            return invalid(field, "is required, because the template has no ports");
-        }
-        _ => {}
-    }
-    let is_path = |path: &str| {
-        path.starts_with('/') && path.len() <= MAX_ITEM_BYTES && path.bytes().all(|b| b.is_ascii_graphic())
-    };
-    if !check
-        .http
-        .iter()
-        .flat_map(|http| &http.path)
-        .all(|path| is_path(path))
-    {
-        return invalid(
-            ".http.path",
-            "must start with `/`; encode spaces and other special characters with `%`",
-        );
-    }
-    check_count("spec.healthCheck.command", check.command.len())?;
-    for (n, word) in check.command.iter().enumerate() {
-        check_text(&format!("spec.healthCheck.command[{n}]"), word)?;
-    }
-    for (field, span, min) in [
-        (".interval", check.interval, MIN_CHECK_MS),
-        (".timeout", check.timeout, MIN_CHECK_MS),
-        (".startPeriod", check.start_period, 0),
-    ] {
-        if span.is_some_and(|span| !(min..=MAX_CHECK_MS).contains(&span.millis())) {
-            return invalid(field, &format!("must be from {min}ms to 24h"));
-        }
-    }
-    if check.failures == Some(0) {
-        return invalid(".failures", "must be at least 1");
-    }
-    Ok(())
-}
-
-pub(super) fn stored_restart(policy: RestartPolicy) -> record::RestartPolicy {
-    match policy {
-        RestartPolicy::Never | RestartPolicy::Unknown => record::RestartPolicy::Never,
-        RestartPolicy::OnFailure => record::RestartPolicy::OnFailure,
-        RestartPolicy::Always => record::RestartPolicy::Always,
-    }
-}
-
-pub(super) fn stored_on_host_lost(policy: HostLostPolicy) -> record::HostLostPolicy {
-    match policy {
-        HostLostPolicy::Wait | HostLostPolicy::Unknown => record::HostLostPolicy::Wait,
-        HostLostPolicy::Replace => record::HostLostPolicy::Replace,
-        HostLostPolicy::Restore => record::HostLostPolicy::Restore,
-    }
-}
-
-pub(super) fn check_image(field: &str, image: &str) -> Result<()> {
-    let parsed = image.parse::<ImageReference>();
-    parsed
-        .map(drop)
-        .map_err(|error| ApiError::field(field, error.to_string()))
-}
-
-fn is_object_name(name: &str) -> bool {
-    name.len() <= MAX_RUNTIME_BYTES
-        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
-}
-
-pub(super) fn check_count(field: &str, count: usize) -> Result<()> {
-    if count > MAX_ITEMS {
-        return Err(ApiError::field(
-            field,
-            format!("must have at most {MAX_ITEMS} entries"),
-        ));
-    }
-    Ok(())
-}
-
-/// Checks text that is passed to `execve` or to a runtime's API, neither of which accepts NUL bytes.
-pub(super) fn check_text(field: &str, text: &str) -> Result<()> {
-    if text.len() > MAX_ITEM_BYTES || text.contains('\0') {
-        return Err(ApiError::field(
-            field,
-            format!("must have at most {MAX_ITEM_BYTES} bytes and no NUL byte"),
-        ));
-    }
-    Ok(())
 }
 
 /// Converts a template without the values and the sizes that are not for the caller.
@@ -664,66 +371,31 @@ pub(super) fn view(record: &record::Template, shows_values: bool) -> Option<api:
     })
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+fn is_object_name(name: &str) -> bool {
+    name.len() <= MAX_RUNTIME_BYTES
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
+}
 
-    fn rejection_of(manifest: &str) -> String {
-        let manifest: Manifest = serde_json::from_str(manifest).unwrap();
-        format!("{:?}", check(&manifest).unwrap_err())
+pub(crate) fn check_count(field: &str, count: usize) -> Result<()> {
+    if count > MAX_ITEMS {
+        return Err(ApiError::field(
+            field,
+            format!("must have at most {MAX_ITEMS} entries"),
+        ));
     }
+    Ok(())
+}
 
-    #[test]
-    fn streamspace_manifest_is_accepted() {
-        let manifest = r#"{"apiVersion":"stream.space/v1alpha1","kind":"Template",
-            "metadata":{"name":"firefox-browser","namespace":"streamspace"},
-            "spec":{"baseImage":"lscr.io/linuxserver/firefox:latest","ports":[{"name":"vnc","containerPort":3000}],
-            "env":[{"name":"PUID","value":"1000"}],"volumeMounts":[{"name":"user-home","mountPath":"/config"}],
-            "defaultResources":{"memory":"2Gi","cpu":"1000m"},"vnc":{"enabled":true,"port":3000,"protocol":"http"}}}"#;
-        check(&serde_json::from_str(manifest).unwrap()).unwrap();
+/// Checks text that is passed to `execve` or to a runtime's API, neither of which accepts NUL bytes.
+pub(crate) fn check_text(field: &str, text: &str) -> Result<()> {
+    if text.len() > MAX_ITEM_BYTES || text.contains('\0') {
+        return Err(ApiError::field(
+            field,
+            format!("must have at most {MAX_ITEM_BYTES} bytes and no NUL byte"),
+        ));
     }
-
-    #[test]
-    fn icon_must_be_a_small_image() {
-        let icon = |image: &[u8]| stored_icon(&format!("data:text/html;base64,{}", STANDARD.encode(image)));
-        let svg = icon(b"<?xml version='1.0'?>\n<!-- a -->\n<svg/>")
-            .unwrap()
-            .unwrap();
-        assert!(svg.starts_with("data:image/svg+xml;base64,"), "{svg}");
-        icon(b"<!DOCTYPE html><html><svg/>").unwrap_err();
-        icon(&[&b"\x89PNG"[..], &vec![0; api::MAX_ICON_BYTES]].concat()).unwrap_err();
-        stored_icon("data:image/png;base64,\"").unwrap_err();
-    }
-
-    #[test]
-    fn invalid_manifest_is_rejected_with_its_field() {
-        let spec = |spec: &str| format!(r#"{{"metadata":{{"name":"t"}},"spec":{spec}}}"#);
-        assert!(rejection_of(&spec("{}")).contains("baseImage"));
-        assert!(rejection_of(&spec(r#"{"command":[""]}"#)).contains("spec.command[0]"));
-        assert!(rejection_of(&spec(r#"{"command":["a"],"args":["\u0000"]}"#)).contains("spec.args[0]"));
-        assert!(
-            rejection_of(&spec(r#"{"command":["a"],"env":[{"name":"A=B","value":""}]}"#))
-                .contains("spec.env[0].name")
-        );
-        assert!(rejection_of(&spec(r#"{"baseImage":"../info?"}"#)).contains("spec.baseImage"));
-        let path = r#"{"baseImage":"a","security":{"runtime":"/bin/sh"}}"#;
-        assert!(rejection_of(&spec(path)).contains("spec.security.runtime"));
-        let twice = r#"{"command":["a"],"ports":[{"containerPort":1},{"containerPort":1}]}"#;
-        assert!(rejection_of(&spec(twice)).contains("spec.ports[1]"));
-        for (check, field) in [
-            ("{}", "exactly one"),
-            (r#"{"tcp":{"port":1},"command":["a"]}"#, "exactly one"),
-            (r#"{"tcp":{}}"#, "tcp.port"),
-            (r#"{"http":{"port":1,"path":"/a b"}}"#, "http.path"),
-            (r#"{"command":["a"],"interval":"1ms"}"#, "interval"),
-            (r#"{"command":["a"],"failures":0}"#, "failures"),
-        ] {
-            let manifest = spec(&format!(r#"{{"command":["a"],"healthCheck":{check}}}"#));
-            assert!(rejection_of(&manifest).contains(field), "{check}");
-        }
-        assert!(
-            rejection_of(r#"{"kind":"Pod","metadata":{"name":"t"},"spec":{"command":["a"]}}"#)
-                .contains("kind")
-        );
-    }
+    Ok(())
 }

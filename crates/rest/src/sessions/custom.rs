@@ -11,7 +11,9 @@ use regent_types::image::ImageReference;
 use regent_types::template::{Manifest, ManifestEnv, ManifestSpec};
 use regent_types::{Revision, SessionName, TemplateName, session as api};
 
-use crate::templates::{check_count, check_image, check_text, find_usable, parameters, stored, variables};
+use crate::templates::checks::check_image;
+use crate::templates::stored::stored;
+use crate::templates::{check_count, check_text, find_usable, parameters, variables};
 
 /// Maximum length of a chosen name. Host names append `--65535` to it.
 const MAX_NAME_CHARS: usize = 56;

@@ -1,0 +1,148 @@
+//! `regent cluster backup`: downloads to a temporary file, and verifies that before the backup gets its name.
+
+use std::fs::File;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use futures::StreamExt as _;
+use regent_client::{Client, Consistency};
+use regent_server::recovery::encryption::{self, ReadError};
+use regent_server::recovery::{RecoveryKey, SnapshotError};
+use serde::Serialize;
+
+use super::{ContentRecord, describe, parent, print};
+use crate::input;
+use crate::output::{self, Format};
+use crate::usage_error::UsageError;
+
+/// A download fails after this time without data.
+const DOWNLOAD_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// Description of a backup with a higher feature level than this program has.
+const NEWER_CONTENT: &str = "intact; restoring it needs the version that the nodes run";
+
+const BACKUP_HELP: &str = "\
+If the cluster has a store of homes, the backup is encrypted, and a restore needs the output of
+`regent cluster recovery-key`. Otherwise keep the backup secret: it contains password hashes.
+
+Example:
+  regent cluster backup monday.backup";
+
+/// Flags of `regent cluster backup`.
+#[derive(Debug, clap::Args)]
+#[command(after_help = BACKUP_HELP)]
+pub(crate) struct BackupArgs {
+    /// File to create, or `-` for standard output.
+    file: PathBuf,
+    /// Accept the state of any reachable node, even without a quorum. Recent changes may be missing.
+    #[arg(long)]
+    stale: bool,
+}
+
+/// Downloads a backup from a node.
+pub(crate) async fn run(client: &Client, args: BackupArgs, format: Format) -> anyhow::Result<()> {
+    let output = &args.file;
+    let client = if args.stale {
+        client.with_consistency(Consistency::Stale)
+    } else {
+        client.clone()
+    };
+    if let Some(mut stream) = open_stream(output)? {
+        let size = download(&client, None, &mut stream, output).await?;
+        output::note(&format!(
+            "wrote {size} bytes; verify them with `regent cluster restore --dry-run`"
+        ));
+        return Ok(());
+    }
+    if output.exists() {
+        return Err(UsageError(format!(
+            "{} already exists: choose another name, or delete the file",
+            output.display()
+        ))
+        .into());
+    }
+    let folder = parent(output);
+    // Temporary files are readable by their owner only, which the password hashes in a backup require.
+    let mut temporary = tempfile::Builder::new()
+        .prefix(".regent-backup-")
+        .tempfile_in(folder)
+        .with_context(|| format!("cannot create a file in {}", folder.display()))?;
+    let write_failed = || format!("cannot write {}", output.display());
+    // A key for this one download verifies the file, so the recovery key need not be on this machine.
+    let key = encryption::new_key();
+    let size = download(&client, Some(&key), &mut temporary, output).await?;
+    temporary.as_file().sync_all().with_context(write_failed)?;
+    let info = match encryption::read(temporary.path(), temporary.reopen()?, Some(&key)) {
+        Ok(backup) => Some(backup.state.summary()),
+        // Its checksums are right. A scheduled backup must not fail because the cluster was upgraded first.
+        Err(ReadError::Content(SnapshotError::Level(_))) => None,
+        Err(error) => return Err(error).context("the downloaded backup is incomplete; no file was created"),
+    };
+    temporary
+        .persist_noclobber(output)
+        .map_err(|error| error.error)
+        .with_context(write_failed)?;
+    File::open(folder)
+        .and_then(|folder| folder.sync_all())
+        .with_context(write_failed)?;
+    let record = BackupRecord {
+        file: output.clone(),
+        bytes: size,
+        content: info.as_ref().map(ContentRecord::new),
+    };
+    print(format, &record, || {
+        let content = info.as_ref().map_or(NEWER_CONTENT.to_owned(), describe);
+        output::line(format!("created {} ({size} bytes): {content}", output.display()))
+    })
+}
+
+/// Writes a backup to `file` while it is downloaded. Returns its size.
+async fn download(
+    client: &Client,
+    key: Option<&RecoveryKey>,
+    file: &mut impl Write,
+    path: &Path,
+) -> anyhow::Result<usize> {
+    let write_failed = || format!("cannot write {}", path.display());
+    let mut chunks = client.backup(key.map(encryption::recipient_of)).await?;
+    let mut size = 0;
+    loop {
+        let next = tokio::time::timeout(DOWNLOAD_IDLE_TIMEOUT, chunks.next()).await;
+        let next = next.with_context(|| {
+            format!("received no data for {DOWNLOAD_IDLE_TIMEOUT:?}; the backup is incomplete")
+        })?;
+        let Some(chunk) = next else { break };
+        let chunk = chunk.context("the download was interrupted; the backup is incomplete")?;
+        file.write_all(&chunk).with_context(write_failed)?;
+        size += chunk.len();
+    }
+    file.flush().with_context(write_failed)?;
+    Ok(size)
+}
+
+/// Opens standard output, a pipe or a device. Returns `None` for a path to a regular file.
+fn open_stream(path: &Path) -> anyhow::Result<Option<Box<dyn Write>>> {
+    if input::is_standard(path) || path == Path::new("/dev/stdout") {
+        return Ok(Some(Box::new(output::stdout())));
+    }
+    let is_stream = std::fs::metadata(path).is_ok_and(|file| !file.is_file() && !file.is_dir());
+    if !is_stream {
+        return Ok(None);
+    }
+    let file = File::options().write(true).open(path);
+    let file = file.with_context(|| format!("cannot write {}", path.display()))?;
+    Ok(Some(Box::new(file)))
+}
+
+/// JSON output of `backup`.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct BackupRecord {
+    file: PathBuf,
+    bytes: usize,
+    /// `None` if this program is too old to read it.
+    #[serde(flatten)]
+    content: Option<ContentRecord>,
+}
