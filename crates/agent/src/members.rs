@@ -5,8 +5,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use regent_client::backoff::FullJitter;
-use regent_client::{Client, Error};
+use regent_client::{Backoff, Client, Error};
 use regent_linux::files;
 use regent_runtime::run_blocking;
 use regent_types::ClusterId;
@@ -51,7 +50,7 @@ async fn learn(
     file: PathBuf,
     mut announced: watch::Receiver<Announcement>,
 ) {
-    let mut backoff = FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF);
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     let mut delay = Duration::MAX;
     loop {
         match timeout(delay, announced.changed()).await {

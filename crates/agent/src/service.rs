@@ -20,9 +20,9 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
-use regent_client::Client;
-use regent_client::backoff::FullJitter;
 use regent_client::clock::boot_ms;
+use regent_client::{Backoff, Client};
+use regent_runtime::{Exit, HomeReport, Observed, Runtime, RuntimeEvent, SessionRef, StartId};
 use regent_types::frame::CommandFrame;
 use regent_types::{ClusterId, FencingToken, SessionName};
 use tokio::sync::{Notify, mpsc, watch};
@@ -41,14 +41,11 @@ use crate::execute::{Executor, Takeover};
 use crate::finding::Report;
 use crate::folder_ids::FolderIdCheck;
 use crate::health::HealthChecks;
-use crate::machine_shutdown;
-use crate::members;
 use crate::options::Options;
 use crate::self_check::Checked;
-use crate::shutdown;
 use crate::software::SoftwareCheck;
 use crate::streams::SessionStreams;
-use regent_runtime::{Exit, HomeReport, Observed, Runtime, RuntimeEvent, SessionRef, StartId};
+use crate::{machine_shutdown, members, shutdown};
 
 /// Upper bound of the first reconnect delay.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -132,7 +129,7 @@ struct AgentService {
     has_led: bool,
     takeover_timeout: Duration,
     auth_failures: u32,
-    backoff: FullJitter,
+    backoff: Backoff,
     attempt: Option<ConnectAttempt>,
     connection: Option<Connection>,
     /// When the current or the last connection was established.

@@ -7,10 +7,10 @@
 
 use std::time::{Duration, Instant};
 
+use regent_dial::Backoff;
 use regent_types::lease::{AcquireLease, LeaseGrant};
 use regent_types::{Code, LeaseName};
 
-use crate::backoff::FullJitter;
 use crate::request::ApiRequest;
 use crate::retries::{INITIAL_BACKOFF, MAX_BACKOFF, MAX_ROUNDS_WITHOUT_CONNECTION};
 use crate::send::{ATTEMPT_TIMEOUT, new_idempotency_key};
@@ -103,7 +103,7 @@ impl<'a> LeaseRequest<'a> {
     pub(crate) async fn acquire(self) -> Result<AcquiredLease, Error> {
         let count = self.client.server_count();
         let mut server = self.client.preferred();
-        let mut backoff = FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF);
+        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
         // Latest response which reported that another candidate holds the lease.
         let mut held: Option<Error> = None;
         let mut failed_servers = 0;

@@ -1,5 +1,6 @@
 //! Calls for commands, which are instructions to agents.
 
+use regent_dial::Backoff;
 #[cfg(doc)]
 use regent_types::Code;
 use regent_types::command::{Command, CommandList, CommandStatus, CreateCommand};
@@ -61,7 +62,7 @@ impl Client {
     /// # Errors
     /// [`Error::CommandFailed`] if it has failed, has expired or was cancelled, and those of [`Client::command`].
     pub async fn wait_for_command(&self, id: &CommandId) -> Result<Command, Error> {
-        let mut interval = MIN_POLL_INTERVAL;
+        let mut intervals = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         loop {
             let command = self.command(id).await?;
             if command.status == CommandStatus::Completed {
@@ -70,8 +71,7 @@ impl Client {
             if command.status.is_final() {
                 return Err(Error::CommandFailed(Box::new(command)));
             }
-            tokio::time::sleep(interval).await;
-            interval = (interval * 2).min(MAX_POLL_INTERVAL);
+            tokio::time::sleep(intervals.next_ceiling()).await;
         }
     }
 

@@ -8,11 +8,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use futures::stream::{self, BoxStream, StreamExt};
+use regent_dial::Backoff;
 use regent_types::cluster::INDEX_HEADER;
 use regent_types::event::Event;
 use regent_types::{Code, Problem};
 
-use crate::backoff::FullJitter;
 use crate::request::ApiRequest;
 use crate::sse::Parser;
 use crate::{Client, Error};
@@ -41,7 +41,7 @@ struct EventStream {
     server: usize,
     /// Number of consecutive servers that did not answer.
     unreachable_servers: usize,
-    backoff: FullJitter,
+    backoff: Backoff,
     connection: Option<(BoxStream<'static, reqwest::Result<Vec<u8>>>, Parser)>,
     received: VecDeque<Event>,
     /// True after a permanent error.
@@ -65,7 +65,7 @@ pub(crate) fn open(
         request,
         start_at,
         last_id: after,
-        backoff: FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF),
+        backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
         connection: None,
         received: VecDeque::new(),
         is_finished: false,

@@ -66,7 +66,6 @@
 mod acquire;
 mod agents;
 mod auth;
-pub mod backoff;
 mod client;
 pub mod clock;
 mod cluster;
@@ -115,7 +114,7 @@ pub use logs::LogOptions;
 pub use page::Page;
 pub use program::{Output, ProgramEvent, ProgramInput, ProgramOutput};
 pub use providers::DevicePoll;
-pub use regent_dial::Proxies;
+pub use regent_dial::{Backoff, Proxies};
 pub use regent_tls::{ClientCertificate, ClientConfig, Trust};
 pub use regent_types as types;
 pub use sessions::{SessionFilter, WithEtag};

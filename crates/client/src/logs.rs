@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
+use regent_dial::Backoff;
 use regent_types::duration::HumanDuration;
 use regent_types::{Code, LogTime, SessionName};
 
-use crate::backoff::FullJitter;
 use crate::request::ApiRequest;
 use crate::{Client, Error};
 
@@ -70,7 +70,7 @@ impl Client {
             opened: None,
             generation: 0,
             completed: None,
-            backoff: FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF),
+            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
         };
         stream::unfold(Some(reader), |reader| async {
             let mut reader = reader?;
@@ -98,7 +98,7 @@ struct LogReader {
     generation: u64,
     /// Generation whose log was read to its end, unless lines have arrived since.
     completed: Option<u64>,
-    backoff: FullJitter,
+    backoff: Backoff,
 }
 
 impl LogReader {

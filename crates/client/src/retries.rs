@@ -6,9 +6,9 @@
 
 use std::time::{Duration, Instant};
 
+use regent_dial::Backoff;
 use regent_types::{Code, Problem};
 
-use crate::backoff::FullJitter;
 use crate::{Client, Error};
 
 /// No retry starts in the last part (1/20) of a call's timeout. It would probably time out, and replace the cluster's answer
@@ -70,7 +70,7 @@ pub(crate) struct Retries<'a> {
     /// Attempts that are made after any temporary error, however long they take.
     min_attempts: usize,
     attempts_without_connection: usize,
-    backoff: FullJitter,
+    backoff: Backoff,
     maybe_applied: bool,
     /// The most useful failure of the last round, with the number of its attempt.
     best: Option<(usize, AttemptError)>,
@@ -86,7 +86,7 @@ impl<'a> Retries<'a> {
             attempts: 0,
             min_attempts: 1,
             attempts_without_connection: 0,
-            backoff: FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF),
+            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
             maybe_applied: false,
             best: None,
         }

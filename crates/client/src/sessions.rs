@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use regent_dial::Backoff;
+
 #[cfg(doc)]
 use regent_types::Code;
 use regent_types::observe::{SessionUsage, Timeline};
@@ -114,7 +116,7 @@ impl Client {
         id: SessionId,
         mut condition: impl FnMut(&Session) -> bool,
     ) -> Result<Session, Error> {
-        let mut interval = MIN_POLL_INTERVAL;
+        let mut intervals = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         loop {
             let session = self.session(name).await?;
             if session.id != id {
@@ -123,8 +125,7 @@ impl Client {
             if condition(&session) {
                 return Ok(session);
             }
-            tokio::time::sleep(interval).await;
-            interval = (interval * 2).min(MAX_POLL_INTERVAL);
+            tokio::time::sleep(intervals.next_ceiling()).await;
         }
     }
 

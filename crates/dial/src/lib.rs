@@ -4,6 +4,7 @@
 //! IPv6 addresses without a route. So IPv4 and IPv6 are tried in parallel as in RFC 8305, and the addresses
 //! of one family share the timeout. [`Proxies`] decides which connections use a proxy, and [`with_scheme`] which use TLS.
 
+mod backoff;
 mod proxy;
 mod resolver;
 mod scheme;
@@ -23,6 +24,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tower::{Service, ServiceExt as _};
 
+pub use backoff::Backoff;
 pub use proxy::{Proxies, Proxy, UnsupportedProxy};
 pub use resolver::{is_lookup_pending, resolve};
 pub use scheme::{is_on_loopback, with_scheme};

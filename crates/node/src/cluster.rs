@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use rand::RngExt;
+use regent_dial::Backoff;
 use regent_raft::{ProposeError, ReadError};
 use regent_state::{Caller, Operation, Request, supported_level};
 use regent_types::{NodeId, Time};
@@ -114,18 +114,17 @@ impl ClusterHandle {
         timeout: Duration,
     ) -> Result<Proposed, ClusterError> {
         let deadline = Instant::now() + timeout;
-        let mut backoff = MIN_RETRY_BACKOFF;
+        let mut backoff = Backoff::new(MIN_RETRY_BACKOFF, MAX_RETRY_BACKOFF);
         loop {
             let error = match self.propose_at_level(request, deadline).await {
                 Ok(proposed) => return Ok(proposed),
                 Err(error) => error,
             };
-            if !(error.is_retryable() || error.is_unknown()) || Instant::now() + backoff >= deadline {
+            if !(error.is_retryable() || error.is_unknown()) || Instant::now() + backoff.ceiling() >= deadline
+            {
                 return Err(error.into());
             }
-            let jittered = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
-            tokio::time::sleep(jittered).await;
-            backoff = (backoff * 2).min(MAX_RETRY_BACKOFF);
+            tokio::time::sleep(backoff.next_long_delay()).await;
         }
     }
 

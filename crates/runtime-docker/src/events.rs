@@ -9,7 +9,7 @@ use std::time::Duration;
 use bollard::models::EventMessage;
 use bollard::query_parameters::EventsOptionsBuilder;
 use futures::TryStreamExt as _;
-use regent_client::backoff::FullJitter;
+use regent_client::Backoff;
 use regent_runtime::{RuntimeError, RuntimeEvent};
 use regent_types::Time;
 use tokio::sync::mpsc;
@@ -35,7 +35,7 @@ const HEALTH_OUTPUT_LENGTH: usize = 200;
 
 /// Follows events until `stopped` is cancelled or the runtime is dropped.
 pub(crate) async fn follow(backend: Weak<Backend>, stopped: CancellationToken) {
-    let mut backoff = FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF);
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     let mut was_unavailable = false;
     loop {
         let Some(shared) = backend.upgrade() else { return };
@@ -52,7 +52,7 @@ pub(crate) async fn follow(backend: Weak<Backend>, stopped: CancellationToken) {
 }
 
 /// Follows one event stream until it fails.
-async fn follow_stream(backend: &Arc<Backend>, was_unavailable: &mut bool, backoff: &mut FullJitter) {
+async fn follow_stream(backend: &Arc<Backend>, was_unavailable: &mut bool, backoff: &mut Backoff) {
     let filters = std::collections::HashMap::from([
         ("type".to_owned(), vec!["container".to_owned()]),
         ("event".to_owned(), ACTIONS.map(str::to_owned).to_vec()),

@@ -11,7 +11,7 @@ use bollard::auth::DockerCredentials;
 use bollard::errors::Error;
 use bollard::query_parameters::{CreateImageOptionsBuilder, InspectImageOptions};
 use futures::StreamExt as _;
-use regent_client::backoff::FullJitter;
+use regent_client::Backoff;
 use regent_types::image::ImageReference;
 use serde::Deserialize;
 use tokio::time::{Instant, timeout};
@@ -69,7 +69,7 @@ pub(crate) async fn ensure(
     let mut retry_deadline = None;
     // A registry may take long to send the first byte.
     let docker = docker.clone().with_timeout(options.pull_timeout + CALL_TIMEOUT);
-    let mut backoff = FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF);
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     loop {
         let error = match pull(
             &docker,

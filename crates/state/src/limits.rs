@@ -181,7 +181,8 @@ pub(crate) fn restart_backoff(n: u32) -> u64 {
     }
 }
 
-fn exponential(base: u64, factor: u64, max: u64, n: u32) -> u64 {
+/// Returns delay `n`, from 1. Rules cannot use `regent_dial::Backoff`, which keeps a state and draws random numbers.
+pub(crate) fn exponential(base: u64, factor: u64, max: u64, n: u32) -> u64 {
     base.saturating_mul(factor.saturating_pow(n.saturating_sub(1)))
         .min(max)
 }

@@ -17,7 +17,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use regent_client::backoff::FullJitter;
+use regent_client::Backoff;
 use regent_client::guard::LeaseGuard;
 use regent_types::frame::{
     AgentFrame, HeldLease, LeaseCampaignFrame, LeaseGrantedFrame, LeaseKeepaliveFrame, LeaseLostFrame,
@@ -122,7 +122,7 @@ pub(crate) struct Leadership {
     campaign: Campaign,
     link: LinkState,
     observed_token: Option<FencingToken>,
-    backoff: FullJitter,
+    backoff: Backoff,
     /// Set before the agent exits. The replica does not campaign after that.
     shutting_down: bool,
     effects: VecDeque<LeadershipEffect>,
@@ -137,7 +137,7 @@ impl Leadership {
             campaign: Campaign::Idle,
             link: LinkState::Down,
             observed_token: None,
-            backoff: FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF),
+            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
             shutting_down: false,
             effects: VecDeque::new(),
         }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_client::backoff::FullJitter;
+use regent_client::Backoff;
 use regent_types::Revision;
 use regent_types::save::{HomeWork, JobReport, JobResult};
 use tokio::sync::watch;
@@ -152,7 +152,7 @@ struct Schedule {
     has_first_save: bool,
     last: JobOutcome,
     retry: Option<Retry>,
-    backoff: FullJitter,
+    backoff: Backoff,
 }
 
 /// Delays another job for the same work as the last job.
@@ -168,7 +168,7 @@ impl Schedule {
             has_first_save: false,
             last: JobOutcome::Nothing,
             retry: None,
-            backoff: FullJitter::new(RETRY_INTERVAL * 2, MAX_BACKOFF),
+            backoff: Backoff::new(RETRY_INTERVAL * 2, MAX_BACKOFF),
         }
     }
 

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use regent_client::Client;
-use regent_client::backoff::FullJitter;
+use regent_client::{Backoff, Client};
 use regent_linux::deadlines::Deadlines;
 use regent_linux::files;
 use regent_runtime::{Observed, Runtime, run_blocking};
@@ -15,7 +14,6 @@ use tokio_util::task::TaskTracker;
 
 use super::connect::registration;
 use super::{AgentService, INITIAL_BACKOFF, MAX_BACKOFF, TAKEOVER_TIMEOUT};
-use crate::boots;
 use crate::control::membership::cluster_file;
 use crate::control::{ClusterIdentity, Controller, InitialState};
 use crate::error::Error;
@@ -24,12 +22,11 @@ use crate::execute::{Executor, Recovered};
 use crate::folder_ids::FolderIdCheck;
 use crate::health::HealthChecks;
 use crate::host_lease::HostLease;
-use crate::members;
 use crate::options::Options;
 use crate::saves::SaveService;
-use crate::self_check;
 use crate::software::SoftwareCheck;
 use crate::streams::SessionStreams;
+use crate::{boots, members, self_check};
 
 /// Timeout of a registration, including retries.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -135,7 +132,7 @@ impl AgentService {
             has_led: false,
             takeover_timeout: TAKEOVER_TIMEOUT,
             auth_failures: 0,
-            backoff: FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF),
+            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
             attempt: None,
             connection: None,
             connected_at: None,

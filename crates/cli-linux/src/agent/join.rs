@@ -6,8 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use regent_client::backoff::FullJitter;
-use regent_client::{Client, Error, Trust};
+use regent_client::{Backoff, Client, Error, Trust};
 use regent_types::AgentId;
 
 use crate::cluster_client::with_tls_hint;
@@ -34,7 +33,7 @@ pub(crate) async fn api_token(
     // A full disk must not use up the join token.
     secrets::stage(&token_file, b"probe", secrets::PRIVATE)?;
     let client = Client::with_trust(servers, Some(secrets::read(join_token)?), trust)?;
-    let mut backoff = FullJitter::new(MIN_BACKOFF, MAX_BACKOFF);
+    let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
     loop {
         match client.enroll_agent(agent).await {
             Ok(response) => {

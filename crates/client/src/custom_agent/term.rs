@@ -10,6 +10,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::{SinkExt as _, StreamExt as _};
+use regent_dial::Backoff;
 use regent_types::agent::RegisterAgent;
 use regent_types::frame::{
     Ack, AgentFrame, CommandFrame, Heartbeat, HeldLease, Hello, LeaseCampaignFrame, LeaseKeepaliveFrame,
@@ -22,7 +23,6 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::{Bytes, Message};
 
 use super::runs::{Handlers, Runs};
-use crate::backoff::FullJitter;
 use crate::clock::boot_ms;
 use crate::guard::{KEEPALIVES_PER_TTL, LeaseGuard};
 use crate::retries::{INITIAL_BACKOFF, MAX_BACKOFF};
@@ -75,7 +75,7 @@ pub(super) struct Term<'a> {
     /// Secret of the last connection, with which the next one replaces it. `None` before the first `welcome`.
     key: Option<ConnectionKey>,
     runs: Runs<'a>,
-    backoff: FullJitter,
+    backoff: Backoff,
 }
 
 impl<'a> Term<'a> {
@@ -87,7 +87,7 @@ impl<'a> Term<'a> {
             guard: LeaseGuard::new(u64::try_from(settings.ttl.as_millis()).unwrap_or(u64::MAX)),
             key: None,
             runs: Runs::new(handlers),
-            backoff: FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF),
+            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
         }
     }
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use regent_dial::Backoff;
 use regent_types::lease::LeaseTokenBody;
 use regent_types::{Code, FencingToken, LeaseName};
 use tokio::runtime::Handle;
@@ -20,7 +21,6 @@ use tokio::task::JoinHandle;
 use super::renewer::Renewer;
 use super::status::{LeadershipStatus, LossReason, StatusCell};
 use crate::acquire::AcquiredLease;
-use crate::backoff::FullJitter;
 use crate::guard::LeaseGuard;
 use crate::request::ApiRequest;
 use crate::retries::{INITIAL_BACKOFF, MAX_BACKOFF};
@@ -210,7 +210,7 @@ async fn release(client: Client, lease: LeaseName, token: FencingToken, ttl: Dur
     let started = Instant::now();
     let request = ApiRequest::post(["leases", lease.as_str(), "release"]).body(&LeaseTokenBody { token });
     let key = new_idempotency_key();
-    let mut backoff = FullJitter::new(INITIAL_BACKOFF, MAX_BACKOFF);
+    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     let first = client.preferred();
     let count = client.server_count();
     let mut maybe_released = false;

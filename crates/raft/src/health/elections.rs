@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use openraft::error::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse};
+use regent_dial::Backoff;
 use regent_types::NodeId;
 use tokio::time::sleep;
 
@@ -29,17 +30,17 @@ const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Sends heartbeats and starts elections until the node stops.
 pub(crate) async fn run(context: Arc<NodeContext>, raft: Raft) {
-    let mut backoff = MIN_PRE_VOTE_BACKOFF;
+    let mut backoff = Backoff::new(MIN_PRE_VOTE_BACKOFF, context.timing.max_round_trip());
     let steps = async {
         loop {
-            backoff = step(&context, &raft, backoff).await;
+            step(&context, &raft, &mut backoff).await;
         }
     };
     context.stop.run_until_cancelled(steps).await;
 }
 
-/// Does what is due, and waits for the next step. Returns the backoff of the next pre-vote.
-async fn step(context: &NodeContext, raft: &Raft, backoff: Duration) -> Duration {
+/// Does what is due, and waits for the next step. `backoff` delays pre-votes in a row.
+async fn step(context: &NodeContext, raft: &Raft, backoff: &mut Backoff) {
     match context.leader_state() {
         // Heartbeats to a minority would keep it from electing another leader together with the rest.
         LeaderState::LeadingWithoutQuorum if !context.is_quorum(|id| context.peers.responds(id)) => {
@@ -59,17 +60,16 @@ async fn step(context: &NodeContext, raft: &Raft, backoff: Duration) -> Duration
             let _ = tokio::time::timeout(HEARTBEAT_INTERVAL, connection_changed(context, leader)).await;
         }
         LeaderState::Missing if may_campaign(context) => {
-            if backoff == MIN_PRE_VOTE_BACKOFF && context.voters().contains(&context.node) {
+            if backoff.ceiling() == MIN_PRE_VOTE_BACKOFF && context.voters().contains(&context.node) {
                 tracing::info!(node = %context.node, "no working leader; requesting pre-votes");
             }
             context.peers.dial_spares();
             request_pre_votes(context, raft).await;
-            sleep(backoff).await;
-            return (backoff * 2).min(context.timing.max_round_trip());
+            return sleep(backoff.next_ceiling()).await;
         }
         LeaderState::Electing | LeaderState::Missing => sleep(QUORUM_CHECK_INTERVAL).await,
     }
-    MIN_PRE_VOTE_BACKOFF
+    backoff.reset();
 }
 
 /// Returns when the control connection to a peer breaks or an attempt to connect ends, as when its process has ended.

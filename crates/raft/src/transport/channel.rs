@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
+use regent_dial::Backoff;
 use regent_types::NodeId;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at};
@@ -187,7 +188,7 @@ struct ChannelTask {
 
 impl ChannelTask {
     async fn run(mut self) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut last_error = String::new();
         loop {
             let Some((addr, attempt)) = self.connect().await else {
@@ -197,7 +198,7 @@ impl ChannelTask {
                 Ok(connection) => {
                     self.connected_to = Some(addr);
                     tracing::debug!(peer = %self.peer, purpose = self.purpose.as_str(), "connected");
-                    backoff = BACKOFF_MIN;
+                    backoff.reset();
                     last_error.clear();
                     self.state.send_replace(ConnectionState::Up);
                     let error = self.serve(connection).await;
@@ -215,7 +216,7 @@ impl ChannelTask {
                 Err(error) => {
                     if let ConnectionError::Refused(Refusal::ClusterNotFormed) = error {
                         // The peer is running and will be ready soon.
-                        backoff = BACKOFF_MIN;
+                        backoff.reset();
                     }
                     let text = error.to_string();
                     // Log each error once, not at every attempt.
@@ -247,8 +248,7 @@ impl ChannelTask {
                     });
                 }
             }
-            let pause = backoff.mul_f64(0.5 + rand::random::<f64>() / 2.0);
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            let pause = backoff.next_long_delay();
             let retry_now = self.retry_now.clone();
             let pause = async {
                 tokio::select! {

@@ -199,8 +199,9 @@ impl RaftNetworkV2<TypeConfig> for Network {
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        Some(Backoff::new(std::iter::successors(Some(BACKOFF_MIN), |pause| {
-            Some((*pause * 2).min(BACKOFF_MAX))
+        let mut delays = regent_dial::Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        Some(Backoff::new(std::iter::repeat_with(move || {
+            delays.next_ceiling()
         })))
     }
 

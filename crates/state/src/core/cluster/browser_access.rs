@@ -7,6 +7,7 @@ use regent_types::Revision;
 use regent_types::keys::CertificateWithKey;
 use serde::{Deserialize, Serialize};
 
+use crate::limits::exponential;
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::record::{BrowserAccess, BrowserSettings, CertificateSource, Cluster, IssuerKey, Order};
@@ -42,9 +43,9 @@ impl BrowserAccess {
         let Some(order) = &self.order else {
             return true;
         };
-        let backoff = MIN_ORDER_BACKOFF_MS.saturating_mul(2_u64.saturating_pow(order.attempt - 1));
+        let backoff = exponential(MIN_ORDER_BACKOFF_MS, 2, MAX_ORDER_BACKOFF_MS, order.attempt);
         // The distance in either direction, so that a leader whose clock was years ahead does not block all orders.
-        wall_ms.abs_diff(order.began_at) >= backoff.min(MAX_ORDER_BACKOFF_MS)
+        wall_ms.abs_diff(order.began_at) >= backoff
     }
 }
 

@@ -1,8 +1,7 @@
-//! Exponential backoff with full jitter, as described in "Exponential Backoff And Jitter" (AWS Architecture Blog,
-//! 2015).
+//! Delays that double between attempts.
 //!
-//! Each delay is random between zero and a maximum that doubles. A fixed delay plus jitter would let all clients that
-//! lost the same node return at the same time.
+//! Clients use full jitter, as described in "Exponential Backoff And Jitter" (AWS Architecture Blog, 2015). A fixed delay plus
+//! jitter would let all clients that lost the same node return at the same time.
 
 use std::time::Duration;
 
@@ -11,13 +10,13 @@ const MAX_DOUBLINGS: u32 = 20;
 
 /// Generator of delays between retries.
 #[derive(Debug, Clone)]
-pub struct FullJitter {
+pub struct Backoff {
     initial: Duration,
     max: Duration,
     retries: u32,
 }
 
-impl FullJitter {
+impl Backoff {
     /// Creates a generator. The first delay is between zero and `initial`; this maximum doubles with each delay up to
     /// `max`.
     pub fn new(initial: Duration, max: Duration) -> Self {
@@ -35,11 +34,21 @@ impl FullJitter {
             .min(self.max)
     }
 
-    /// Returns the next delay.
+    /// Returns the next delay, with full jitter.
     pub fn next_delay(&mut self) -> Duration {
+        self.next_ceiling().mul_f64(rand::random::<f64>())
+    }
+
+    /// Returns the next delay, in the upper half of its range.
+    pub fn next_long_delay(&mut self) -> Duration {
+        self.next_ceiling().mul_f64(rand::random_range(0.5..1.0))
+    }
+
+    /// Returns the next delay, without jitter.
+    pub fn next_ceiling(&mut self) -> Duration {
         let ceiling = self.ceiling();
         self.retries = self.retries.saturating_add(1);
-        ceiling.mul_f64(rand::random::<f64>())
+        ceiling
     }
 
     /// Starts again with the initial maximum. Call this after a success.
@@ -54,7 +63,7 @@ mod tests {
 
     #[test]
     fn delays_double_up_to_the_maximum() {
-        let mut backoff = FullJitter::new(Duration::from_millis(100), Duration::from_secs(5));
+        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
         let mut ceilings = Vec::new();
         for _ in 0..100 {
             let ceiling = backoff.ceiling();
