@@ -27,7 +27,7 @@ use regent_types::frame::{
 };
 use regent_types::{CommandId, Epoch, FencingToken, LeaseName, ReplicaName, Revision, Time, stream};
 
-pub(super) use self::effects::{ConnectionParams, Effect, JoinRequest, JoinResult};
+pub(super) use self::effects::{ConnectionParams, Effect, JoinRequest, JoinResult, Protocol};
 use self::streamspace::Streamspace;
 use super::report_queues::ReportQueues;
 use crate::api::registration;
@@ -35,8 +35,6 @@ use crate::api::registration;
 /// Timeout for the first frame of a connection that did not state its protocol. The gateway then sends a v2
 /// `ping`.
 pub(super) const HELLO_TIMEOUT_MS: u64 = 2_000;
-/// Protocol version of StreamSpace agents.
-const V2: u32 = 2;
 /// Minimum stale time of StreamSpace agents, which send a heartbeat every 30 s and sometimes late.
 const V2_STALE_MS: u64 = 45_000;
 /// Maximum length of the runtime id in `hello`, in bytes. It is stored with the agent.
@@ -57,10 +55,13 @@ enum ConnectionPhase {
     /// No frame received yet. `pinged` is set after the connection sent a v2 `ping`.
     AwaitingHello { until: u64, pinged: bool },
     /// `AgentConnected` is in flight. `first` is the v2 frame that started the join; it is handled afterwards.
-    Joining { protocol: u32, first: Option<String> },
+    Joining {
+        protocol: Protocol,
+        first: Option<String>,
+    },
     /// The agent is connected under this epoch.
     Joined {
-        protocol: u32,
+        protocol: Protocol,
         epoch: Epoch,
         token: Option<FencingToken>,
     },
@@ -229,7 +230,13 @@ impl Connection {
                 format!("hello must be the first frame of an agent of protocol {PROTOCOL}"),
             ),
             (ConnectionPhase::AwaitingHello { .. }, _) => self.join_v2(text.to_owned()),
-            (ConnectionPhase::Joined { protocol: V2, .. }, Some(AgentFrame::Hello(hello))) => {
+            (
+                ConnectionPhase::Joined {
+                    protocol: Protocol::StreamSpace,
+                    ..
+                },
+                Some(AgentFrame::Hello(hello)),
+            ) => {
                 tracing::info!("agent sent hello after it was treated as a v2 agent; joining again");
                 self.join(hello);
             }
@@ -248,7 +255,9 @@ impl Connection {
                 // Any frame renews the lease, because the heartbeats of a busy agent wait behind its reports.
                 self.renew_own(token, now);
                 let frame = match frame {
-                    Some(frame) if protocol == V2 => self.on_streamspace_frame(frame, epoch, state),
+                    Some(frame) if protocol == Protocol::StreamSpace => {
+                        self.on_streamspace_frame(frame, epoch, state)
+                    }
                     frame => frame,
                 };
                 if let Some(frame) = frame {
@@ -266,7 +275,7 @@ impl Connection {
         if !matches!(
             self.phase,
             ConnectionPhase::Joined {
-                protocol: PROTOCOL,
+                protocol: Protocol::Regent,
                 ..
             }
         ) {
@@ -338,7 +347,7 @@ impl Connection {
             .any(|feature| feature == Members::FEATURE)
             .then(Vec::new);
         self.phase = ConnectionPhase::Joining {
-            protocol: PROTOCOL,
+            protocol: Protocol::Regent,
             first: None,
         };
         let cut_id = |id: &str| -> String { id.chars().take(MAX_RUNTIME_ID).collect() };
@@ -349,7 +358,7 @@ impl Connection {
         }
         self.effects.push(Effect::Join(JoinRequest {
             replica: self.params.replica.clone(),
-            protocol: PROTOCOL,
+            protocol: Protocol::Regent,
             stale_ms: self.params.stale_ms,
             runtime_id: hello.runtime_id,
             boot_id: cut_id(&hello.boot_id),
@@ -364,12 +373,12 @@ impl Connection {
 
     fn join_v2(&mut self, first: String) {
         self.phase = ConnectionPhase::Joining {
-            protocol: V2,
+            protocol: Protocol::StreamSpace,
             first: Some(first),
         };
         self.effects.push(Effect::Join(JoinRequest {
             replica: self.params.replica.clone(),
-            protocol: V2,
+            protocol: Protocol::StreamSpace,
             stale_ms: self.params.stale_ms.max(V2_STALE_MS),
             runtime_id: String::new(),
             boot_id: String::new(),
@@ -415,8 +424,8 @@ impl Connection {
                 self.renewed_at = Some(now);
                 self.dispatches.clear();
                 let platform = state.agent(&self.params.agent).map(|agent| &*agent.platform);
-                self.wants_shutdown = protocol == V2 && platform == Some("docker");
-                if protocol == V2 {
+                self.wants_shutdown = protocol == Protocol::StreamSpace && platform == Some("docker");
+                if protocol == Protocol::StreamSpace {
                     if let Some(first) = first {
                         self.on_text(&first, now, wall, state);
                     }
@@ -574,7 +583,7 @@ impl Connection {
                 self.retry_renewal(token, now);
                 if now >= self.next_ping_at {
                     self.next_ping_at = now + self.params.heartbeat_ms;
-                    if protocol == V2 {
+                    if protocol == Protocol::StreamSpace {
                         self.send(&ServerFrame::Ping(Empty {}), wall);
                     } else {
                         self.effects.push(Effect::Ping);
@@ -591,7 +600,11 @@ impl Connection {
     /// Pings the agent, because a new connection wants to join with the same agent id and replica name. If the
     /// agent answers, another process uses its identity, and the new connection is rejected.
     pub(super) fn on_probe(&mut self, wall: Time) {
-        if let ConnectionPhase::Joined { protocol: V2, .. } = self.phase {
+        if let ConnectionPhase::Joined {
+            protocol: Protocol::StreamSpace,
+            ..
+        } = self.phase
+        {
             self.send(&ServerFrame::Ping(Empty {}), wall);
         } else {
             self.effects.push(Effect::Ping);
@@ -637,10 +650,10 @@ impl Connection {
         self.phase = ConnectionPhase::Closed;
     }
 
-    fn superseded(&mut self, protocol: u32, reason: String, wall: Time) {
+    fn superseded(&mut self, protocol: Protocol, reason: String, wall: Time) {
         metrics::counter!("regent_agent_connections_superseded_total").increment(1);
         tracing::info!(reason, "connection superseded");
-        if protocol != V2 {
+        if protocol == Protocol::Regent {
             self.send(
                 &ServerFrame::Superseded(Reason {
                     reason: reason.clone(),
@@ -665,14 +678,23 @@ impl Connection {
     }
 
     fn send(&mut self, frame: &ServerFrame, wall: Time) {
-        let v2 = matches!(self.phase, ConnectionPhase::Joined { protocol: V2, .. });
+        let v2 = matches!(
+            self.phase,
+            ConnectionPhase::Joined {
+                protocol: Protocol::StreamSpace,
+                ..
+            }
+        );
         self.effects
             .push(Effect::Send(frame.to_text((!v2).then_some(wall))));
     }
 
     fn stale_ms(&self) -> u64 {
         match self.phase {
-            ConnectionPhase::Joined { protocol: V2, .. } => self.params.stale_ms.max(V2_STALE_MS),
+            ConnectionPhase::Joined {
+                protocol: Protocol::StreamSpace,
+                ..
+            } => self.params.stale_ms.max(V2_STALE_MS),
             _ => self.params.stale_ms,
         }
     }

@@ -6,7 +6,7 @@ use regent_state::{AnyRecord, Applied, Outcome, State};
 use regent_types::frame::{CommandFrame, ServerFrame};
 use regent_types::{CommandId, Epoch, FencingToken, Revision, Time};
 
-use super::{Connection, ConnectionPhase, DispatchState, Effect, V2};
+use super::{Connection, ConnectionPhase, DispatchState, Effect, Protocol};
 use crate::gateway::{payload, streamspace};
 
 /// Retry delay of a dispatch that was not decided, for example because there is no leader.
@@ -75,13 +75,13 @@ impl Connection {
     fn send_command(
         &mut self,
         command: &Command,
-        protocol: u32,
+        protocol: Protocol,
         token: Option<FencingToken>,
         state: &State,
         wall: Time,
     ) {
         let payload = payload::of(state, command);
-        if protocol == V2 {
+        if protocol == Protocol::StreamSpace {
             self.streamspace.sent(&command.id, command.session.as_ref());
             self.effects.push(Effect::Send(streamspace::command(
                 &command.id,

@@ -89,7 +89,7 @@ pub(in crate::gateway) enum Effect {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::gateway) struct JoinRequest {
     pub(in crate::gateway) replica: ReplicaName,
-    pub(in crate::gateway) protocol: u32,
+    pub(in crate::gateway) protocol: Protocol,
     pub(in crate::gateway) stale_ms: u64,
     pub(in crate::gateway) runtime_id: String,
     pub(in crate::gateway) boot_id: String,
@@ -121,7 +121,7 @@ impl JoinRequest {
             node: params.node,
             address: params.address.clone(),
             token: params.token.clone(),
-            protocol: self.protocol,
+            protocol: self.protocol.version(),
             stale_ms: self.stale_ms,
             runtime_id: self.runtime_id,
             boot_id: self.boot_id,
@@ -147,4 +147,21 @@ pub(in crate::gateway) enum JoinResult {
     Rejected(Rejection),
     /// The cluster did not decide in time.
     Unavailable(String),
+}
+
+/// The frames that an agent speaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::gateway) enum Protocol {
+    Regent,
+    StreamSpace,
+}
+
+impl Protocol {
+    /// Returns the number in the record of a connection.
+    fn version(self) -> u32 {
+        match self {
+            Self::Regent => regent_types::frame::PROTOCOL,
+            Self::StreamSpace => 2,
+        }
+    }
 }
