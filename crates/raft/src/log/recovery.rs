@@ -61,7 +61,7 @@ pub(super) fn recover(engine: &dyn Engine) -> Result<QueuedState, LogError> {
         queued.tail.written_below(expected);
         Ok(true)
     })?;
-    // Remove the remaining parts of a record whose write was interrupted, so that they cannot mix with the
+    // Remove the remaining pieces of a record whose write was interrupted, so that they cannot mix with the
     // next record at this index.
     engine.remove(expected)?;
     match engine.watermark()? {

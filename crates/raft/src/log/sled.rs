@@ -4,10 +4,10 @@
 //! - `flush` calls `pwrite` and `sync_file_range`, which does not make data durable. The engine therefore
 //!   also syncs sled's file through its own file handle.
 //! - sled moves values above 131,052 bytes to blob files that it never syncs. The same happens to a leaf page
-//!   of that size, which holds up to 17 entries. Values are therefore limited to the size of one part, so
+//!   of that size, which holds up to 17 entries. Values are therefore limited to the size of one piece, so
 //!   that even a full leaf stays below the limit.
 //! - An insert costs several microseconds and sometimes rewrites a whole leaf. Records that are appended
-//!   together are therefore grouped into one value of up to one part. Larger records are split into parts.
+//!   together are therefore grouped into one value of up to one piece. Larger records are split into pieces.
 //! - Batches, transactions, subscribers and `flush_async` switch a process-wide lock on first use or can
 //!   deadlock. The engine only uses plain inserts from one thread.
 //! - sled frees segments only in its background flusher, so `flush_every_ms` must be set.
@@ -30,7 +30,7 @@ use parking_lot::Mutex;
 use tracing::{debug, warn};
 
 use self::files::{call_sled, create_settings, open, remove_incomplete_files, sync_folder};
-use self::layout::{GROUP, LINKED, PART_BYTES, RecordGroup, ValueHeader, key, parse_key};
+use self::layout::{GROUP, LINKED, PIECE_BYTES, RecordGroup, ValueHeader, key, parse_key};
 use super::engine::{Engine, RewriteError, Visit, Watermark};
 use super::error::LogError;
 use super::watermark::WatermarkFile;
@@ -47,7 +47,7 @@ const SEGMENT_BYTES: u64 = 512 * 1024;
 /// pages that the segment replaces, and after a crash it skips unreadable pages of the segment. Therefore at
 /// most one segment may be started between two syncs.
 const MAX_UNSYNCED_BYTES: usize = 192 * 1024;
-/// Estimated overhead per write in bytes. sled rewrites a leaf of up to 17 parts after about ten changes.
+/// Estimated overhead per write in bytes. sled rewrites a leaf of up to 17 pieces after about ten changes.
 const REWRITE_OVERHEAD_BYTES: usize = 8 * 1024;
 /// Interval in milliseconds in which sled flushes and frees segments.
 const FLUSH_INTERVAL_MS: u64 = 500;
@@ -155,21 +155,21 @@ impl SledEngine {
         self.store(&key(group.first, 0), &group.value)
     }
 
-    /// Stores a record that is larger than one part.
-    fn insert_parts(&self, index: u64, record: &[u8], link: Option<u32>) -> Result<(), LogError> {
-        let parts = u16::try_from(record.len().div_ceil(PART_BYTES))
+    /// Stores a record that is larger than one piece.
+    fn insert_pieces(&self, index: u64, record: &[u8], link: Option<u32>) -> Result<(), LogError> {
+        let pieces = u16::try_from(record.len().div_ceil(PIECE_BYTES))
             .ok()
-            .filter(|parts| *parts < LINKED)
+            .filter(|pieces| *pieces < LINKED)
             .ok_or_else(|| self.damaged(format!("the record at index {index} is too large")))?;
-        for (part, bytes) in (0..).zip(record.chunks(PART_BYTES)) {
-            if part > 0 {
-                self.store(&key(index, part), bytes)?;
+        for (piece, bytes) in (0..).zip(record.chunks(PIECE_BYTES)) {
+            if piece > 0 {
+                self.store(&key(index, piece), bytes)?;
                 continue;
             }
             let mut value = Vec::with_capacity(ValueHeader::MAX_BYTES + bytes.len());
-            ValueHeader { parts, link }.push_to(&mut value);
+            ValueHeader { pieces, link }.push_to(&mut value);
             value.extend_from_slice(bytes);
-            self.store(&key(index, part), &value)?;
+            self.store(&key(index, piece), &value)?;
         }
         Ok(())
     }
@@ -295,7 +295,7 @@ impl Engine for SledEngine {
             }
             self.insert_group(&group)?;
             if record.len() > RecordGroup::MAX_BYTES {
-                self.insert_parts(index, record, link)?;
+                self.insert_pieces(index, record, link)?;
                 link = Some(crc32fast::hash(record));
                 group = RecordGroup::at(index + 1, link);
             } else {
@@ -314,18 +314,18 @@ impl Engine for SledEngine {
         let Some((found, value)) = self.at_or_before(index)? else {
             return Ok(());
         };
-        let (first, part) = self.parse_key(&found)?;
-        let (header, bytes) = match part {
+        let (first, piece) = self.parse_key(&found)?;
+        let (header, bytes) = match piece {
             0 => self.parse_value(first, &value)?,
             _ => (
                 ValueHeader {
-                    parts: part + 1,
+                    pieces: piece + 1,
                     link: None,
                 },
                 &value[..],
             ),
         };
-        if header.parts == GROUP {
+        if header.pieces == GROUP {
             let mut kept = RecordGroup::at(first, header.link);
             let mut contains_index = false;
             self.visit_group(first, bytes, &mut |at, record| {
@@ -349,10 +349,10 @@ impl Engine for SledEngine {
         if first != index {
             return Ok(());
         }
-        // Remove the last part first: after a crash, an incomplete record then lacks its end, not its
+        // Remove the last piece first: after a crash, an incomplete record then lacks its end, not its
         // beginning.
-        for part in (0..header.parts).rev() {
-            self.remove_key(&key(index, part))?;
+        for piece in (0..header.pieces).rev() {
+            self.remove_key(&key(index, piece))?;
         }
         Ok(())
     }
@@ -364,9 +364,9 @@ impl Engine for SledEngine {
         let database = self.database();
         let mut items = database.records.range(..key(below, 0)).take(at_most);
         while let Some((found, value)) = self.sled(|| items.next().transpose())? {
-            let (first, part) = self.parse_key(&found)?;
-            if part == 0
-                && let (ValueHeader { parts: GROUP, .. }, bytes) = self.parse_value(first, &value)?
+            let (first, piece) = self.parse_key(&found)?;
+            if piece == 0
+                && let (ValueHeader { pieces: GROUP, .. }, bytes) = self.parse_value(first, &value)?
             {
                 let mut all_below = true;
                 self.visit_group(first, bytes, &mut |index, _| {
@@ -394,28 +394,28 @@ impl Engine for SledEngine {
         let mut start = key(range.start, 0);
         // A group that starts before the range may contain its first records.
         if let Some((found, value)) = self.at_or_before(range.start)? {
-            let (first, part) = self.parse_key(&found)?;
-            if part == 0 && self.parse_value(first, &value)?.0.parts == GROUP {
+            let (first, piece) = self.parse_key(&found)?;
+            if piece == 0 && self.parse_value(first, &value)?.0.pieces == GROUP {
                 start = key(first, 0);
             }
         }
         let mut record: Vec<u8> = Vec::new();
         // Next index and checksum of the last record that was read.
         let mut before: Option<(u64, u32)> = None;
-        // Index, next part and part count of the record being assembled.
+        // Index, next piece and piece count of the record being assembled.
         let mut assembling: Option<(u64, u16, u16)> = None;
         let database = self.database();
         let mut items = database.records.range(start..key(range.end, 0));
         while let Some((found, value)) = self.sled(|| items.next().transpose())? {
-            let (index, part) = self.parse_key(&found)?;
-            let (parts, bytes) = match assembling {
-                Some((at, next, parts)) if at == index && next == part => (parts, &value[..]),
-                Some((at, next, parts)) => {
+            let (index, piece) = self.parse_key(&found)?;
+            let (pieces, bytes) = match assembling {
+                Some((at, next, pieces)) if at == index && next == piece => (pieces, &value[..]),
+                Some((at, next, pieces)) => {
                     return Err(self.damaged(format!(
-                        "part {next} of {parts} of the record at index {at} is missing"
+                        "piece {next} of {pieces} of the record at index {at} is missing"
                     )));
                 }
-                None if part == 0 => {
+                None if piece == 0 => {
                     record.clear();
                     let (header, bytes) = self.parse_value(index, &value)?;
                     if let (Some((next, checksum)), Some(link)) = (before, header.link)
@@ -427,15 +427,15 @@ impl Engine for SledEngine {
                             index - 1
                         )));
                     }
-                    (header.parts, bytes)
+                    (header.pieces, bytes)
                 }
                 None => {
                     return Err(self.damaged(format!(
-                        "the first part of the record at index {index} is missing"
+                        "the first piece of the record at index {index} is missing"
                     )));
                 }
             };
-            if parts == GROUP {
+            if pieces == GROUP {
                 let mut go_on = true;
                 self.visit_group(index, bytes, &mut |at, record| {
                     before = Some((at + 1, crc32fast::hash(record)));
@@ -450,8 +450,8 @@ impl Engine for SledEngine {
                 continue;
             }
             record.extend_from_slice(bytes);
-            if part + 1 < parts {
-                assembling = Some((index, part + 1, parts));
+            if piece + 1 < pieces {
+                assembling = Some((index, piece + 1, pieces));
                 continue;
             }
             assembling = None;
@@ -460,18 +460,18 @@ impl Engine for SledEngine {
                 return Ok(());
             }
         }
-        if let Some((index, next, parts)) = assembling {
+        if let Some((index, next, pieces)) = assembling {
             // The record is incomplete and the last in the range. If it is also the last in the log, a crash
             // interrupted its write. It was never synced; otherwise the watermark check would fail.
             let mut behind = database.records.range(key(range.end, 0)..);
             if self.sled(|| behind.next().transpose())?.is_some() {
                 return Err(self.damaged(format!(
-                    "part {next} of {parts} of the record at index {index} is missing"
+                    "piece {next} of {pieces} of the record at index {index} is missing"
                 )));
             }
             warn!(
                 index,
-                next, parts, "last record of the raft log is incomplete; ignoring it"
+                next, pieces, "last record of the raft log is incomplete; ignoring it"
             );
         }
         Ok(())

@@ -66,7 +66,7 @@ async fn reopened_log_contains_everything() {
     assert!(log.is_pristine());
     let vote = Vote::new_committed(3, 1);
     log.save_vote(&vote).await.unwrap();
-    // Sizes: several parts of the sled engine, exactly one part, and small.
+    // Sizes: several pieces of the sled engine, exactly one piece, and small.
     let entries: Vec<Entry> = (0..40)
         .zip([64 * 1024, 7 * 1024 - 40, 10].into_iter().cycle())
         .map(|(i, len)| entry(1 + i / 20, i, len))

@@ -1,17 +1,17 @@
-//! Layout of log records in sled's keys and values: groups of small records, and parts of large ones.
+//! Layout of log records in sled's keys and values: groups of small records, and pieces of large ones.
 
-/// Size of one part in bytes. sled splits leaves with more than 16 entries, so it writes at most 17 together:
+/// Size of one piece in bytes. sled splits leaves with more than 16 entries, so it writes at most 17 together:
 /// 17 x (7,168 + key and header) stays below 131,052.
-pub(super) const PART_BYTES: usize = 7 * 1024;
-/// Key size: index and part number, big-endian, so that keys sort in log order.
+pub(super) const PIECE_BYTES: usize = 7 * 1024;
+/// Key size: index and piece number, big-endian, so that keys sort in log order.
 const KEY_BYTES: usize = 10;
-/// Part count that marks a group of whole records, each with a length prefix.
+/// Piece count that marks a group of whole records, each with a length prefix.
 pub(super) const GROUP: u16 = 0;
-/// Flag in the part count: a link follows.
+/// Flag in the piece count: a link follows.
 pub(super) const LINKED: u16 = 1 << 15;
 /// Size of the little-endian length prefix of each record in a group.
 pub(super) const LENGTH_BYTES: usize = 2;
-/// Header of a group or of the first part of a record: the part count (two bytes), usually followed by a link
+/// Header of a group or of the first piece of a record: the piece count (two bytes), usually followed by a link
 /// (four bytes), both little-endian.
 ///
 /// The link is the checksum of the previous record. It detects stale records: if sled's file is damaged, sled
@@ -20,7 +20,7 @@ pub(super) const LENGTH_BYTES: usize = 2;
 /// does not match it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ValueHeader {
-    pub(super) parts: u16,
+    pub(super) pieces: u16,
     pub(super) link: Option<u32>,
 }
 
@@ -30,7 +30,7 @@ impl ValueHeader {
 
     pub(super) fn push_to(self, value: &mut Vec<u8>) {
         let flag = if self.link.is_some() { LINKED } else { 0 };
-        value.extend_from_slice(&(self.parts | flag).to_le_bytes());
+        value.extend_from_slice(&(self.pieces | flag).to_le_bytes());
         if let Some(link) = self.link {
             value.extend_from_slice(&link.to_le_bytes());
         }
@@ -40,13 +40,13 @@ impl ValueHeader {
     pub(super) fn parse(value: &[u8]) -> Option<(Self, &[u8])> {
         let (number, rest) = value.split_first_chunk()?;
         let number = u16::from_le_bytes(*number);
-        let parts = number & !LINKED;
+        let pieces = number & !LINKED;
         if number & LINKED == 0 {
-            return Some((Self { parts, link: None }, rest));
+            return Some((Self { pieces, link: None }, rest));
         }
         let (link, rest) = rest.split_first_chunk()?;
         let link = Some(u32::from_le_bytes(*link));
-        Some((Self { parts, link }, rest))
+        Some((Self { pieces, link }, rest))
     }
 }
 
@@ -60,11 +60,11 @@ pub(super) struct RecordGroup {
 
 impl RecordGroup {
     /// Maximum size of a record in a group.
-    pub(super) const MAX_BYTES: usize = PART_BYTES - LENGTH_BYTES;
+    pub(super) const MAX_BYTES: usize = PIECE_BYTES - LENGTH_BYTES;
 
     pub(super) fn at(first: u64, link: Option<u32>) -> Self {
-        let mut value = Vec::with_capacity(ValueHeader::MAX_BYTES + PART_BYTES);
-        ValueHeader { parts: GROUP, link }.push_to(&mut value);
+        let mut value = Vec::with_capacity(ValueHeader::MAX_BYTES + PIECE_BYTES);
+        ValueHeader { pieces: GROUP, link }.push_to(&mut value);
         let header = value.len();
         Self { first, value, header }
     }
@@ -74,29 +74,29 @@ impl RecordGroup {
     }
 
     pub(super) fn fits(&self, record: &[u8]) -> bool {
-        self.value.len() - self.header + LENGTH_BYTES + record.len() <= PART_BYTES
+        self.value.len() - self.header + LENGTH_BYTES + record.len() <= PIECE_BYTES
     }
 
     pub(super) fn push(&mut self, record: &[u8]) {
-        let len = u16::try_from(record.len()).expect("a record that fits a part has a small length");
+        let len = u16::try_from(record.len()).expect("a record that fits a piece has a small length");
         self.value.extend_from_slice(&len.to_le_bytes());
         self.value.extend_from_slice(record);
     }
 }
 
-/// Returns the key of a part.
-pub(super) fn key(index: u64, part: u16) -> [u8; KEY_BYTES] {
+/// Returns the key of a piece.
+pub(super) fn key(index: u64, piece: u16) -> [u8; KEY_BYTES] {
     let mut key = [0; KEY_BYTES];
     key[..8].copy_from_slice(&index.to_be_bytes());
-    key[8..].copy_from_slice(&part.to_be_bytes());
+    key[8..].copy_from_slice(&piece.to_be_bytes());
     key
 }
 
-/// Returns the index and the part number.
+/// Returns the index and the piece number.
 pub(super) fn parse_key(key: &[u8]) -> Option<(u64, u16)> {
-    let (index, part) = key.split_first_chunk()?;
+    let (index, piece) = key.split_first_chunk()?;
     Some((
         u64::from_be_bytes(*index),
-        u16::from_be_bytes(part.try_into().ok()?),
+        u16::from_be_bytes(piece.try_into().ok()?),
     ))
 }

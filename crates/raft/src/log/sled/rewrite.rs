@@ -5,10 +5,9 @@
 //!
 //! Invariant: at each moment, `db.new` or else `db` has all that was acknowledged.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::{fs, io};
 
 use super::files::{call_sled, sync_folder};
 use super::layout::{GROUP, RecordGroup, key};
@@ -65,12 +64,12 @@ impl SledEngine {
         let Some((found, value)) = self.at_or_before(first)? else {
             return Ok(None);
         };
-        let (start, part) = self.parse_key(&found)?;
-        if start == first || part > 0 {
+        let (start, piece) = self.parse_key(&found)?;
+        if start == first || piece > 0 {
             return Ok(None);
         }
         let (header, bytes) = self.parse_value(start, &value)?;
-        if header.parts != GROUP {
+        if header.pieces != GROUP {
             return Ok(None);
         }
         let mut rest = RecordGroup::at(first, None);

@@ -54,7 +54,7 @@ async fn rewrite_erases_purged_records_and_keeps_the_others() {
     let file = data.path().join("log/db");
     let mut engine = SledEngine::open(data.path()).unwrap();
     engine.put("vote", b"kept").unwrap();
-    let large = vec![7; 30 * PART_BYTES];
+    let large = vec![7; 30 * PIECE_BYTES];
     for first in (0..20).step_by(4) {
         // The first three share a value.
         let batch = [
@@ -127,8 +127,8 @@ fn records(engine: &SledEngine) -> Result<Vec<Vec<u8>>, LogError> {
 #[tokio::test]
 async fn outdated_record_is_detected() {
     let _alone = ONE_SLED.lock().await;
-    // One value per record, and several parts per record.
-    for len in [PART_BYTES - LENGTH_BYTES, 3 * PART_BYTES] {
+    // One value per record, and several pieces per record.
+    for len in [PIECE_BYTES - LENGTH_BYTES, 3 * PIECE_BYTES] {
         let record = |index: u64, life: u8| [index.to_le_bytes().to_vec(), vec![life; len - 8]].concat();
         let data = tempfile::tempdir().unwrap();
         let engine = SledEngine::open(data.path()).unwrap();
@@ -173,8 +173,8 @@ async fn incomplete_last_record_is_ignored() {
     append(&mut log, (0..3).map(|i| entry(1, i, 10))).await.unwrap();
     close(log).await;
     let engine = SledEngine::open(data.path()).unwrap();
-    for (part, value) in (0..3).zip([&[5_u8, 0, 1, 2, 3][..], &[9; 100], &[9; 100]]) {
-        engine.database().records.insert(key(3, part), value).unwrap();
+    for (piece, value) in (0..3).zip([&[5_u8, 0, 1, 2, 3][..], &[9; 100], &[9; 100]]) {
+        engine.database().records.insert(key(3, piece), value).unwrap();
     }
     drop(engine);
     let mut log = Log::on_disk(data.path()).unwrap();
