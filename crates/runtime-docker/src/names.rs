@@ -42,7 +42,7 @@ pub(crate) struct ContainerRecord {
     /// Container port of the session's URL, such as `3000/tcp`.
     pub(crate) port: Option<String>,
     /// Command that starts the relay. It depends on the executable that the agent had at the start.
-    pub(crate) relay: Option<Vec<String>>,
+    pub(crate) relay: Vec<String>,
     pub(crate) notes: StartNotes,
     /// Name of the container in its network.
     pub(crate) alias: Option<String>,

@@ -22,8 +22,7 @@ use regent_types::SessionName;
 use regent_types::stream::PortTarget;
 use tokio_util::io::StreamReader;
 
-use crate::backend::Backend;
-use crate::backend::Relay;
+use crate::backend::{Backend, Relay};
 use crate::containers::{address, main_port};
 use crate::error::message;
 use crate::names;
@@ -92,9 +91,8 @@ impl Backend {
         if let Some(relay) = slot.as_ref().filter(|relay| !relay.is_closed()) {
             return Ok(relay.clone());
         }
-        let command = names::record(inspected).and_then(|record| record.relay);
-        let command = command.ok_or("an older agent started it; start the session again")?;
-        let relay = self.start_relay(id, command).await;
+        let record = names::record(inspected).ok_or("its container has no label of Regent")?;
+        let relay = self.start_relay(id, record.relay).await;
         let relay = relay.map_err(|error| format!("cannot start the relay in its container: {error}"))?;
         Ok(slot.insert(relay).clone())
     }

@@ -25,8 +25,7 @@ use regent_types::template::LOCAL_IMAGE_PREFIX;
 use regent_types::{ClusterId, FencingToken, HomeId, Revision, SessionName};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::backend::EngineInfo;
-use crate::backend::{Backend, CALL_TIMEOUT, Separation};
+use crate::backend::{Backend, CALL_TIMEOUT, EngineInfo, Separation};
 use crate::containers::ContainerPhase;
 use crate::error::engine_error;
 use crate::options::DockerOptions;
@@ -378,12 +377,12 @@ impl Runtime for DockerRuntime {
             let container = self.backend.running_container(session, start_id, "copy files of");
             let record = crate::names::record(&container.await?.inspected);
             // The executable of the relay needs nothing from the image. The engine's archive calls would act as root.
-            let mut command = record.and_then(|record| record.relay).unwrap_or_default();
+            let mut command = record.map(|record| record.relay).unwrap_or_default();
             // Replace the subcommand `relay`, which is the last word.
             command.pop().ok_or_else(|| RuntimeError::WrongState {
                 session: session.clone(),
                 action: "copy files of",
-                state: "was started by an older agent".to_owned(),
+                state: "has a container without the label of Regent".to_owned(),
             })?;
             command.push("files".to_owned());
             Ok(command)

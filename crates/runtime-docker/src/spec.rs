@@ -71,7 +71,7 @@ pub(crate) fn plan(
     let record = ContainerRecord {
         hibernate: spec.hibernate.unwrap_or(HibernateMode::Restart),
         port: spec.container.ports.first().map(port_name).transpose()?,
-        relay: Some(regent.internal(&["relay"])),
+        relay: regent.internal(&["relay"]),
         notes: spec.notes(),
         alias: Some(alias(spec)),
         is_exclusive: spec.exclusive.is_some(),

@@ -133,7 +133,6 @@ impl PatchQuota {
 #[serde(rename_all = "camelCase")]
 pub struct User {
     /// Unique name.
-    #[serde(alias = "name")]
     pub username: UserName,
     /// Unique id. If a user is deleted and created again under the same name, the new user has another id.
     #[serde(default)]

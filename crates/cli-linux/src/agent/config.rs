@@ -193,12 +193,7 @@ pub(crate) struct AgentConfig {
     /// Name of the shared storage that holds the persistent homes [default: none].
     ///
     /// Agents with the same name must see the same homes. Regent does not copy them.
-    #[arg(
-        long,
-        alias = "home-storage",
-        value_name = "NAME",
-        help_heading = "Placement of sessions"
-    )]
+    #[arg(long, value_name = "NAME", help_heading = "Placement of sessions")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) shared_storage: Option<String>,
     /// Shared folder that templates can mount; repeatable.

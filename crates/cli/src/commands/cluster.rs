@@ -32,7 +32,6 @@ const REMOVE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Show members, leader and problems of the cluster.
-    #[command(alias = "members")]
     Status {
         /// Print only the problems that need an operator, and exit with 1 if there is one.
         #[arg(long)]
