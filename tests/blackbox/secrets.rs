@@ -185,10 +185,14 @@ async fn status_names_sessions_that_could_not_start_again() {
 /// Regression: the first line of a pasted key was stored, and the shell ran the others.
 #[tokio::test]
 #[ignore = "needs script"]
-async fn prompt_refuses_several_lines_and_keeps_them_from_the_shell() {
+async fn prompt_keeps_a_pasted_key_from_the_shell() {
     require_programs(&["script"]);
     let dev = Dev::single();
-    for (name, pasted, status) in [("key", "begin\nbody\nend", 1), ("word", "one line\r\n", 0)] {
+    for (name, pasted, status) in [
+        ("key", "begin\rbody\r\rend\r\x04", 0),
+        ("word", "one lineä\x7f\r\n\x04", 0),
+        ("given-up", "begin\r\x03", 1),
+    ] {
         let log = dev.path().join(name);
         let line = format!(
             r#"{} secret set {name}; echo "status $?"; read next; echo "next <$next>""#,
@@ -207,7 +211,7 @@ async fn prompt_refuses_several_lines_and_keeps_them_from_the_shell() {
         let mut keyboard = script.stdin.take().unwrap();
         let screen = async || fs::read_to_string(&log).unwrap_or_default();
         for (shown, typed) in [
-            ("in one line: ".to_owned(), pasted),
+            ("press Ctrl-D: ".to_owned(), pasted),
             (format!("status {status}"), "typed later\n"),
             ("next <typed later>".to_owned(), ""),
         ] {
@@ -216,7 +220,15 @@ async fn prompt_refuses_several_lines_and_keeps_them_from_the_shell() {
         }
         drop(keyboard);
         wait_for_exit(&mut script).await;
+        assert!(!screen().await.contains("begin"), "the value was shown");
     }
-    let stored = run(&dev, "secret list");
-    assert!(stored.contains("word") && !stored.contains("key"), "{stored}");
+    assert!(!run(&dev, "secret list").contains("given-up"));
+    run(
+        &dev,
+        "session create sleep --name s --secret KEY=key --secret WORD=word --wait",
+    );
+    assert_eq!(
+        run(&dev, "session exec s -- printenv KEY WORD"),
+        "begin\nbody\n\nend\n\none line\n"
+    );
 }

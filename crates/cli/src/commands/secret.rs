@@ -1,9 +1,6 @@
 //! `regent secret`: values that sessions get as variables. No argument takes a value, because others can see arguments.
 
-use std::io::{self, IsTerminal as _, Read as _};
-use std::sync::mpsc;
-use std::thread;
-use std::time::Duration;
+use std::io::{self, IsTerminal as _, Read as _, Write as _};
 
 use anyhow::Context as _;
 use clap::Subcommand;
@@ -16,14 +13,16 @@ use crate::output::{self, Format};
 
 /// Bytes of the input that are read. Nodes refuse far less, and name their limit.
 const MAX_INPUT_BYTES: u64 = 64 << 10;
-/// Pause in the input after which a paste counts as complete. Over ssh, a paste arrives in parts.
-const PASTE_PAUSE: Duration = Duration::from_millis(300);
+const CTRL_C: u8 = 3;
+const CTRL_D: u8 = 4;
+const BACKSPACE: u8 = 8;
+const DELETE: u8 = 127;
 
 const SET_HELP: &str = "\
 A value of one line loses the line breaks after it. No command shows a value again.
 
 Examples:
-  regent secret set openai                                     Type or paste one line
+  regent secret set openai                                     Type or paste it, then press Ctrl-D
   regent secret set deploy-key < id_ed25519                    Read it from a file
   regent session create demo --secret OPENAI_API_KEY=openai    Use it as a variable";
 
@@ -95,13 +94,14 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
 }
 
 fn read_value(name: &SecretName) -> anyhow::Result<String> {
-    if io::stdin().is_terminal() {
-        return ask_for_value(name);
-    }
     let mut bytes = Vec::new();
-    let read = io::stdin().take(MAX_INPUT_BYTES).read_to_end(&mut bytes)?;
+    if io::stdin().is_terminal() {
+        bytes = ask_for_value(name).context("cannot read the value from the terminal")?;
+    } else {
+        io::stdin().take(MAX_INPUT_BYTES).read_to_end(&mut bytes)?;
+    }
     anyhow::ensure!(
-        (read as u64) < MAX_INPUT_BYTES,
+        (bytes.len() as u64) < MAX_INPUT_BYTES,
         "the value is too long for a secret"
     );
     let text = String::from_utf8(bytes).context("the value is not text; encode binary data with base64")?;
@@ -110,37 +110,46 @@ fn read_value(name: &SecretName) -> anyhow::Result<String> {
     Ok(without_final_breaks(text).to_owned())
 }
 
-fn ask_for_value(name: &SecretName) -> anyhow::Result<String> {
-    const FAILED: &str = "cannot read the value from the terminal; pipe it into the command";
-    let value = rpassword::prompt_password(format!("Value of {name}, in one line: ")).context(FAILED)?;
-    let has_more_lines = discard_rest_of_paste().context(FAILED)?;
-    anyhow::ensure!(
-        !has_more_lines,
-        "the value has several lines, and was not stored; read it from a file: regent secret set {name} < FILE"
-    );
-    Ok(value)
+/// Reads the terminal up to Ctrl-D, without showing it. If a line break ended the value, the shell would run the remaining lines of
+/// a pasted key, and keep them in its history.
+fn ask_for_value(name: &SecretName) -> io::Result<Vec<u8>> {
+    let terminal = os::RawTerminal::enter()?;
+    write!(
+        io::stderr(),
+        "Type or paste the value of {name}, then press Ctrl-D: "
+    )?;
+    let mut value = Vec::new();
+    let mut previous = 0;
+    let mut key = [0];
+    let typed = loop {
+        if os::read_stdin(&mut key)? == 0 {
+            break Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        match key[0] {
+            CTRL_C => break Err(io::Error::other("interrupted; nothing was stored")),
+            CTRL_D => break Ok(value),
+            // The rest of an overlong paste must not reach the shell either.
+            _ if value.len() as u64 >= MAX_INPUT_BYTES => {}
+            BACKSPACE | DELETE => value.truncate(
+                value
+                    .iter()
+                    .rposition(|byte| !is_continuation(*byte))
+                    .unwrap_or(0),
+            ),
+            b'\n' if previous == b'\r' => {}
+            b'\r' => value.push(b'\n'),
+            byte => value.push(byte),
+        }
+        previous = key[0];
+    };
+    drop(terminal);
+    writeln!(io::stderr())?;
+    typed
 }
 
-/// Reads the terminal until it is quiet, and returns true if there was text. The shell would otherwise run the remaining lines of a
-/// pasted key, and keep them in its history.
-fn discard_rest_of_paste() -> io::Result<bool> {
-    let _terminal = os::RawTerminal::enter()?;
-    let (sender, receiver) = mpsc::sync_channel(0);
-    // A read cannot be cancelled, so this thread ends with the process.
-    thread::spawn(move || {
-        let mut buffer = [0; 4096];
-        while let Ok(size @ 1..) = os::read_stdin(&mut buffer) {
-            let is_text = !buffer[..size].trim_ascii().is_empty();
-            if sender.send(is_text).is_err() {
-                break;
-            }
-        }
-    });
-    let mut has_text = false;
-    while let Ok(is_text) = receiver.recv_timeout(PASTE_PAUSE) {
-        has_text |= is_text;
-    }
-    Ok(has_text)
+/// Returns true for the bytes of a character in UTF-8 after its first one.
+fn is_continuation(byte: u8) -> bool {
+    (0x80..0xc0).contains(&byte)
 }
 
 /// Removes the line breaks after a single line. A longer text keeps them, because programs reject a private key without one.
