@@ -6,6 +6,7 @@ use std::path::Path;
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_saphyr::NonFiniteFloatPolicy;
+use serde_saphyr::granit_parser::{Event, Parser};
 
 /// Returns whether a path means standard input or output.
 pub fn is_standard(path: &Path) -> bool {
@@ -47,25 +48,31 @@ pub(crate) fn documents(text: &str) -> Vec<String> {
     let text = text.trim_start_matches('\u{feff}');
     let mut json = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
     let json_ends = std::iter::from_fn(|| Some(json.next()?.map(|_| json.byte_offset())));
-    let ends = json_ends.collect::<Result<Vec<_>, _>>().unwrap_or_else(|_| {
-        let mut ends = Vec::new();
-        let mut offset = 0;
-        let mut has_content = false;
-        // YAML forbids the markers at the start of a line inside a document, also in quoted text.
-        for line in text.split_inclusive('\n') {
-            match line.split(char::is_whitespace).next() {
-                Some("---") if has_content => ends.push(offset),
-                Some("...") => ends.push(offset + line.len()),
-                _ => {}
-            }
-            offset += line.len();
-            let is_content = !line.trim().is_empty() && !line.trim_start().starts_with(['#', '%']);
-            has_content = (has_content || is_content) && ends.last() != Some(&offset);
-        }
-        ends.into_iter().chain([offset]).collect()
-    });
+    let ends = json_ends
+        .collect::<Result<Vec<_>, _>>()
+        .unwrap_or_else(|_| yaml_ends(text));
     let starts = [0].into_iter().chain(ends.iter().copied());
     let document =
         |(start, &end): (usize, &usize)| "\n".repeat(text[..start].matches('\n').count()) + &text[start..end];
     starts.zip(&ends).map(document).collect()
+}
+
+/// Returns the offsets at which the documents of YAML end. The one with a syntax error extends to the end of the text.
+fn yaml_ends(text: &str) -> Vec<usize> {
+    let mut ends = Vec::new();
+    let mut is_open = false;
+    for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
+        match event {
+            Event::DocumentStart(..) if is_open => ends.extend(span.start.byte_offset()),
+            // Without the marker `...`, a document ends where the next one starts.
+            Event::DocumentEnd if span.is_empty() => is_open = true,
+            Event::DocumentEnd => {
+                is_open = false;
+                ends.extend(span.end.byte_offset());
+            }
+            _ => {}
+        }
+    }
+    ends.push(text.len());
+    ends
 }

@@ -320,8 +320,9 @@ mod tests {
 
     #[test]
     fn invalid_document_fails_alone_and_names_its_line() {
-        let results =
-            all("a: [\n---\n{metadata: {name: a}, spec: {}}\n---\nmetadata: {name: a}\nspec: {args: [a}\n");
+        let results = all(
+            "{a: 1, a: 2}\n---\n{metadata: {name: a}, spec: {}}\n---\nmetadata: {name: a}\nspec: {args: [a}\n",
+        );
         assert!(results[0].is_err() && results[1].is_ok());
         let error = results[2].as_ref().unwrap_err().to_string();
         assert!(error.contains("line 6"), "{error}");
