@@ -82,7 +82,7 @@ impl ClusterHandle {
         Ok(view)
     }
 
-    /// Writes an operation and waits until it is applied.
+    /// Writes an operation and waits until the leader has installed its changes.
     pub async fn propose(&self, request: Request) -> Result<Proposed, ClusterError> {
         let span = traces::propose();
         match self.try_propose(&request, REQUEST_DEADLINE).await {

@@ -1,6 +1,6 @@
 //! Generates ids and secrets.
 //!
-//! The node that receives a request generates them and writes them into the operation, because applying an operation must
+//! The node that receives a request generates them and writes them into the operation, because evaluating an operation must
 //! have the same result on every node.
 
 use std::fmt::Write as _;

@@ -1,7 +1,7 @@
 //! Extracts authenticated requests: a [`ReadRequest`] or a [`WriteRequest`].
 //!
 //! `auth` validates the token against the state of this node, which may lag. A read therefore validates it
-//! again in the state that it returns, and a write when the operation is applied. A revoked token can thus
+//! again in the state that it returns, and a write when the operation is evaluated. A revoked token can thus
 //! neither read nor change anything, even through a node that lags.
 
 pub mod authenticate;
@@ -142,7 +142,7 @@ impl ReadView {
 /// An authenticated write with its unparsed body.
 pub struct WriteRequest {
     pub api: Api,
-    /// The caller, with its role in the state of this node. Applying the operation checks the permission again.
+    /// The caller, with its role in the state of this node. Evaluating the operation checks the permission again.
     pub caller: AuthenticatedCaller,
     headers: HeaderMap,
     body: Bytes,

@@ -75,7 +75,7 @@ pub(super) async fn login(
         subject: Subject::User(name.clone()),
         description: "login".to_owned(),
         ttl_ms: Some(LOGIN_TTL_MS),
-        // Applying the operation fails if the password was changed since it was verified.
+        // Evaluating the operation fails if the password was changed since it was verified.
         login: Some(hash),
         is_permanent: false,
         renewal_key,

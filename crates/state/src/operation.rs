@@ -65,7 +65,7 @@ use crate::{faults, machines, prune};
 pub struct Request {
     /// Permissions are checked when the operation is evaluated, so a revoked token cannot change anything.
     pub caller: Caller,
-    /// Makes retries safe: the operation is applied once per key.
+    /// Makes retries safe: the operation takes effect once per key.
     pub idempotency: Option<Idempotency>,
     pub operation: Operation,
 }

@@ -1,6 +1,6 @@
 //! Reads the `Idempotency-Key` header, which makes a repeated POST safe.
 //!
-//! The proposal contains one hash of caller, route and key, and one of the body. Applying the operation detects
+//! The proposal contains one hash of caller, route and key, and one of the body. Evaluating the operation detects
 //! a repetition, so the key works across nodes.
 
 use axum::http::{HeaderMap, Uri};

@@ -227,5 +227,5 @@ pub(crate) fn correct_time(txn: &mut Txn<'_>, offset_ms: i64) -> Applied {
 
 fn find(txn: &Txn<'_>) -> Arc<Cluster> {
     let cluster = txn.state().cluster().cloned();
-    cluster.expect("only `InitCluster` is applied before the cluster exists")
+    cluster.expect("only `InitCluster` is evaluated before the cluster exists")
 }

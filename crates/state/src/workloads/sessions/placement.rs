@@ -1,6 +1,6 @@
 //! Selects the agent for a start, a wake, an update or a move.
 //!
-//! This happens when the operation is applied, so capacity cannot be assigned twice. A suitable agent is open to the
+//! This happens when the operation is evaluated, so capacity cannot be assigned twice. A suitable agent is open to the
 //! owner, eligible, online, healthy, matches the constraints (platform, region, labels), can run the template, and has enough
 //! capacity. Of those, the least loaded one is selected that has not missed a heartbeat. A session with files runs only where
 //! they are, unless they are saved and can follow it. On its own agent, a session needs only the room that it does not hold yet.
