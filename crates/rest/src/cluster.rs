@@ -5,10 +5,10 @@
 
 pub(crate) mod backup;
 pub(crate) mod browser_access;
-pub(crate) mod history;
 pub(crate) mod keys;
 pub(crate) mod machines;
 pub(crate) mod members;
+pub(crate) mod metric_history;
 
 use std::sync::Arc;
 use std::time::Duration;

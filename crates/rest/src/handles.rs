@@ -6,14 +6,14 @@ use axum::extract::FromRef;
 use regent_node::agents::work_watch::WorkWatch;
 use regent_node::api::Api;
 use regent_node::gateway::Gateway;
-use regent_node::history::MetricHistory;
 use regent_node::leases::keepalive::KeepaliveBatcher;
 use regent_node::leases::waiters::LeaseWaiters;
+use regent_node::metric_history::MetricHistory;
+use regent_save_stores::store::HomeStore;
+use regent_session_streams::Streams;
+use regent_session_streams::relay::broker::StreamBroker;
+use regent_session_streams::relay::clients::StreamClients;
 use regent_sign_in::Providers;
-use regent_stores::store::HomeStore;
-use regent_streams::Streams;
-use regent_streams::relay::broker::StreamBroker;
-use regent_streams::relay::clients::StreamClients;
 
 use crate::status::Monitor;
 

@@ -1,7 +1,7 @@
 //! Serves `/homes`: the home directories that do not end with a session.
 
+pub(crate) mod history;
 pub(crate) mod save_status;
-pub(crate) mod saved_files;
 pub(crate) mod snapshots;
 
 use std::sync::Arc;

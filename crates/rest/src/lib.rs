@@ -38,16 +38,15 @@ mod tokens;
 mod users;
 mod wait;
 
+use regent_node::api::openapi;
+use regent_node::gateway;
 use regent_state::{AnyRecord, State};
-pub use router::HttpService;
-pub use router::openapi_json;
 use serde_json::{Value, json};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use crate::handles::Handles;
-use regent_node::api::openapi;
-use regent_node::gateway;
+use self::handles::Handles;
+pub use self::router::{HttpService, openapi_json};
 
 /// Returns all routes. `#[utoipa::path]` at each handler declares its path, method and documentation.
 fn routes() -> OpenApiRouter<Handles> {
@@ -83,25 +82,25 @@ fn routes() -> OpenApiRouter<Handles> {
         .routes(routes!(homes::snapshots::clone_home))
         .routes(routes!(homes::snapshots::delete_snapshot))
         .routes(routes!(homes::snapshots::dismiss_notices))
-        .routes(routes!(homes::saved_files::home_history))
-        .routes(routes!(homes::saved_files::list_saved_files))
-        .routes(routes!(homes::saved_files::export_home))
+        .routes(routes!(homes::history::home_history))
+        .routes(routes!(homes::history::list_saved_files))
+        .routes(routes!(homes::history::export_home))
         .routes(routes!(homes::snapshots::home_key))
         .routes(routes!(sessions::usage::get))
         .routes(routes!(sessions::timeline::get))
         .routes(routes!(sessions::sharing::share))
         .routes(routes!(sessions::sharing::unshare))
-        .routes(routes!(regent_streams::port::connect))
-        .routes(routes!(regent_streams::log::read))
-        .routes(routes!(regent_streams::exec::connect))
+        .routes(routes!(regent_session_streams::port::connect))
+        .routes(routes!(regent_session_streams::log::read))
+        .routes(routes!(regent_session_streams::exec::connect))
         .routes(routes!(
-            regent_streams::files::download,
-            regent_streams::files::upload
+            regent_session_streams::files::download,
+            regent_session_streams::files::upload
         ))
         .routes(routes!(agents::list))
         .routes(routes!(agents::register))
         .routes(routes!(gateway::connect))
-        .routes(routes!(regent_streams::agent::connect))
+        .routes(routes!(regent_session_streams::agent::connect))
         .routes(routes!(agents::get, agents::delete))
         .routes(routes!(agents::cordon))
         .routes(routes!(agents::uncordon))
@@ -109,12 +108,12 @@ fn routes() -> OpenApiRouter<Handles> {
         .routes(routes!(agents::lost))
         .routes(routes!(agents::token))
         .routes(routes!(commands::send))
-        .routes(routes!(regent_stores::jobs::list_work))
-        .routes(routes!(regent_stores::jobs::begin_job))
-        .routes(routes!(regent_stores::jobs::report_job))
+        .routes(routes!(regent_save_stores::jobs::list_work))
+        .routes(routes!(regent_save_stores::jobs::begin_job))
+        .routes(routes!(regent_save_stores::jobs::report_job))
         .routes(routes!(
-            regent_stores::jobs::read_file,
-            regent_stores::jobs::add_file
+            regent_save_stores::jobs::read_file,
+            regent_save_stores::jobs::add_file
         ))
         .routes(routes!(commands::list))
         .routes(routes!(commands::get))
@@ -148,7 +147,7 @@ fn routes() -> OpenApiRouter<Handles> {
         .routes(routes!(cluster::unfreeze))
         .routes(routes!(cluster::confirm_accounts))
         .routes(routes!(cluster::give_up_store))
-        .routes(routes!(cluster::history::get))
+        .routes(routes!(cluster::metric_history::get))
         .routes(routes!(cluster::backup::get))
         .routes(routes!(cluster::keys::get_ca))
         .routes(routes!(cluster::keys::rotate))

@@ -10,7 +10,7 @@ use axum::response::{IntoResponse, Response};
 use futures::FutureExt as _;
 use regent_node::api::Api;
 use regent_node::api::error::{ApiError, Result, no_route};
-use regent_streams::browser::SessionPages;
+use regent_session_streams::browser::SessionPages;
 use regent_types::Code;
 use tower::Service as _;
 

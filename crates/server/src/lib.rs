@@ -1,6 +1,6 @@
 //! Starts and stops a node.
 //!
-//! [`Server::start`] connects the crates `node`, `rest`, `streams`, `stores` and `sign-in`. This crate adds the HTTP `listener`, the
+//! [`Server::start`] connects the crates `node`, `rest`, `session-streams`, `save-stores` and `sign-in`. This crate adds the HTTP `listener`, the
 //! `timers` of the leader, and the `renewal` of keys.
 
 #[cfg(feature = "testing")]
@@ -21,8 +21,8 @@ pub use regent_node::replica;
 pub use regent_node::session_domain::SessionDomain;
 pub use regent_node::trusted_proxies::TrustedProxies;
 pub use regent_rest::openapi_json;
-pub use regent_stores::recovery;
-pub use regent_stores::store::ID_FILE as STORE_ID_FILE;
+pub use regent_save_stores::recovery;
+pub use regent_save_stores::store::ID_FILE as STORE_ID_FILE;
 pub use server::{Error, Server};
 
 #[cfg(feature = "testing")]

@@ -26,7 +26,7 @@ use regent_node::api::slow_reader::SlowReader;
 use regent_node::options::Limits;
 use regent_panics::contain;
 use regent_rest::HttpService;
-use regent_streams::browser::SessionsOnly;
+use regent_session_streams::browser::SessionsOnly;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 

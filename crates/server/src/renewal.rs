@@ -2,7 +2,7 @@
 //!
 //! - `keyring`: each node stores the CA of the log, and takes its steps of a rotation.
 //! - `root_login`: each node keeps a valid token for the root user of its machine.
-//! - `regent_streams::certificate`: the leader orders the certificate for browsers.
+//! - `regent_session_streams::certificate`: the leader orders the certificate for browsers.
 //!
 //! A node renews its own certificate without the log, in `regent-tls`. Everything is renewed after half of its lifetime.
 
@@ -25,7 +25,7 @@ pub(crate) async fn run(api: Api, problems: NodeProblems, registry: ConnectionRe
     tokio::join!(
         keyring::run(&api, &problems, &registry),
         root_login::run(&api, &problems),
-        regent_streams::certificate::run(&api)
+        regent_session_streams::certificate::run(&api)
     );
 }
 

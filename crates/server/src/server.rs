@@ -14,7 +14,6 @@ use regent_node::browser_access::BrowserEndpoint;
 use regent_node::cluster::ClusterHandle;
 use regent_node::dispatcher;
 use regent_node::gateway::{self, Gateway};
-use regent_node::history::{self, MetricHistory};
 use regent_node::leader::client::LeaderClient;
 use regent_node::leader::peer_service::RequestHandler;
 use regent_node::leader::service::{self, LeaderService};
@@ -23,6 +22,7 @@ use regent_node::leases::waiters::{self, LeaseWaiters};
 use regent_node::membership::bootstrap;
 use regent_node::membership::node_info_cache::{self, NodeInfoCache};
 use regent_node::membership::reconciler::MembershipReconciler;
+use regent_node::metric_history::{self, MetricHistory};
 use regent_node::options::{Limits, Options};
 use regent_node::problems::{NodeProblems, ProblemTracker};
 use regent_node::readiness::Readiness;
@@ -32,13 +32,13 @@ use regent_rest as http;
 use regent_rest::events::audit_log::AuditLog;
 use regent_rest::handles::Services;
 use regent_rest::status::{self, Monitor};
+use regent_save_stores::recovery::admin_token;
+use regent_save_stores::store::HomeStore;
+use regent_save_stores::{backups, remote};
+use regent_session_streams::relay::broker::StreamBroker;
+use regent_session_streams::relay::clients::StreamClients;
+use regent_session_streams::{Streams, client_checks};
 use regent_sign_in::Providers;
-use regent_stores::recovery::admin_token;
-use regent_stores::store::HomeStore;
-use regent_stores::{backups, remote};
-use regent_streams::relay::broker::StreamBroker;
-use regent_streams::relay::clients::StreamClients;
-use regent_streams::{Streams, client_checks};
 use regent_types::AgentId;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -189,7 +189,7 @@ impl Server {
         tasks.spawn(members.run(stop.clone()).boxed());
         tasks.spawn(node_info_cache::run(node_info, node.clone(), leader, stop.clone()).boxed());
         tasks.spawn(http::metrics::run_upkeep(stop.clone()).boxed());
-        tasks.spawn(history::run(history, node.clone(), stop.clone()).boxed());
+        tasks.spawn(metric_history::run(history, node.clone(), stop.clone()).boxed());
         tasks.spawn(bootstrap::run(cluster.clone(), options.clone(), stop.clone()).boxed());
         tasks.spawn(service::run(leader_service.clone(), node.clone(), stop.clone()).boxed());
         tasks.spawn(
@@ -210,7 +210,7 @@ impl Server {
         tasks.spawn(timers::time::run(cluster.clone(), stop.clone()).boxed());
         let until_stopped =
             |task: BoxFuture<'static, ()>| tasks.spawn(stop.clone().run_until_cancelled_owned(task));
-        until_stopped(regent_stores::upkeep::run(cluster.clone(), home_store, problems.clone()).boxed());
+        until_stopped(regent_save_stores::upkeep::run(cluster.clone(), home_store, problems.clone()).boxed());
         until_stopped(status::run(monitor, providers).boxed());
         if options.memory.is_none() {
             until_stopped(admin_token::serve(cluster.clone(), options.data.clone()).boxed());
@@ -290,7 +290,9 @@ impl Server {
         let operation = regent_state::Operation::NameFirstMachine {
             node: self.gateway.api.id(),
             name,
-            agent_token: agent_token.map(regent_stores::recovery::hash_token).transpose()?,
+            agent_token: agent_token
+                .map(regent_save_stores::recovery::hash_token)
+                .transpose()?,
         };
         let proposed = self
             .gateway

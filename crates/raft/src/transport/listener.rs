@@ -59,7 +59,7 @@ pub(crate) trait PeerHandler: Send + Sync + 'static {
     fn raft(&self) -> &SetOnce<Raft>;
     /// Returns the data folder, where received snapshots are stored.
     fn data(&self) -> &Path;
-    /// Returns the applied state, whose type a received snapshot gets.
+    /// Returns the applied state. A received snapshot gets its type.
     fn state(&self) -> Arc<dyn State>;
     /// Returns where blocking file operations run.
     fn offload(&self) -> Offload;

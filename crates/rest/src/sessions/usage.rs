@@ -14,11 +14,11 @@ use regent_node::api::query::{Name, Query, Read};
 use regent_node::api::response;
 use regent_node::api::stream_limiter::StreamLimiter;
 use regent_node::request::ReadRequest;
+use regent_session_streams::relay::broker::StreamBroker;
+use regent_session_streams::relay::reasons::{agent_offline, describe};
+use regent_session_streams::relay::usage;
 use regent_state::Permission;
 use regent_state::record::Session;
-use regent_streams::relay::broker::StreamBroker;
-use regent_streams::relay::reasons::{agent_offline, describe};
-use regent_streams::relay::usage;
 use regent_types::observe::SessionUsage;
 use regent_types::{Code, SessionName};
 

@@ -2,8 +2,8 @@
 
 use regent_node::api::Api;
 use regent_node::auth::caller::AuthenticatedCaller;
+use regent_session_streams::relay::listed_ports;
 use regent_state::{ENDED_RETENTION_MS, Permission, State, record};
-use regent_streams::relay::listed_ports;
 use regent_types::duration::HumanDuration;
 use regent_types::session::{self as api, SessionState};
 use regent_types::template::{AppProtocol, Manifest, ManifestPort};

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use regent_node::problems::ProblemCode;
+use regent_session_streams::certificate::acme::DnsHook;
 use regent_sign_in::Providers;
 use regent_state::record::CertificateSource;
-use regent_streams::certificate::acme::DnsHook;
 use regent_tls::Credentials;
 use regent_types::Time;
 use rustix::process::{Resource, getrlimit};

@@ -5,8 +5,8 @@
 use regent_node::agents::registry::ConnectionRegistry;
 use regent_node::api::Api;
 use regent_node::problems::{NodeProblems, ProblemCode};
+use regent_save_stores::recovery::encryption;
 use regent_state::Operation;
-use regent_stores::recovery::encryption;
 use regent_tls::Credentials;
 use regent_types::keys::Keyring;
 

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use regent_node::cluster::ClusterHandle;
+use regent_session_streams::relay::broker::StreamBroker;
+use regent_session_streams::relay::usage;
 use regent_state::operation::SessionOperation;
 use regent_state::record::Session;
 use regent_state::{DueOperation, Operation};
-use regent_streams::relay::broker::StreamBroker;
-use regent_streams::relay::usage;
 use regent_types::{Code, SessionName};
 use tokio_util::task::AbortOnDropHandle;
 

@@ -18,7 +18,7 @@ use regent_types::cluster::MetricHistory;
 #[utoipa::path(get, path = "/api/v1/cluster/history", tag = "cluster", operation_id = "getMetricHistory",
     responses((status = 200, description = "The samples", body = MetricHistory), ReadProblems))]
 pub(crate) async fn get(
-    State(history): State<regent_node::history::MetricHistory>,
+    State(history): State<regent_node::metric_history::MetricHistory>,
     request: ReadRequest,
     Query(NoQuery {}): Query<NoQuery>,
 ) -> Result<Response> {

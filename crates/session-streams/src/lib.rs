@@ -1,11 +1,11 @@
 //! Byte streams between clients and programs in sessions.
 //!
 //! 1. `port`, `log`, `exec`, `files` or `browser` authenticates the client, and `access` audits it.
-//! 2. `broker` asks the node that holds the agent's connection to send `stream_open` to the agent.
+//! 2. `relay::broker` asks the node that holds the agent's connection to send `stream_open` to the agent.
 //! 3. The agent connects to the program and then to this node (`agent`). If it reaches only another node, that one relays.
 //! 4. Both connections are joined. The agent's control connection and the Raft leader can fail without any effect.
 //!
-//! `clients` registers and limits the clients. `client_checks` reports their activity, and ends their streams if they
+//! `certificate` orders the certificate for browsers. `relay::clients` registers and limits the clients. `client_checks` reports their activity, and ends their streams if they
 //! lose access, their session stops or hibernates, or this node has no leader.
 
 #![allow(
