@@ -264,10 +264,10 @@ pub(crate) async fn persistent_home_outlives_its_sessions(target: &impl Target) 
     homes_are(0).await;
 }
 
-/// Stops sessions and checks that nothing is left of them.
+/// Deletes sessions with their files, and checks that nothing is left of them.
 pub(crate) async fn stop_sessions(cluster: &TestCluster, target: &impl Target, sessions: &[Session]) {
     for session in sessions {
-        cluster.client.delete_session(&session.name).await.unwrap();
+        cluster.client.erase_session(&session.name).await.unwrap();
     }
     for session in sessions {
         nothing_is_left(cluster, target, session).await;
