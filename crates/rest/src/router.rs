@@ -15,7 +15,7 @@ use regent_types::Code;
 use tower::Service as _;
 
 use crate::handles::{Handles, Services};
-use crate::leases::path as lease_path;
+use crate::leases;
 use crate::observe::{RequestObserver, observe};
 use crate::{console, routes};
 
@@ -46,7 +46,7 @@ impl HttpService {
     /// Answers a request. Requests to sessions bypass the router, which would change their paths and headers.
     pub async fn respond(&self, request: Request) -> Response {
         let route = |mut request| {
-            lease_path::encode(&mut request);
+            leases::path::encode(&mut request);
             self.router.clone().call(request).map(IntoResponse::into_response)
         };
         let rest = |request| console::allow_other_members(&self.api, request, route);

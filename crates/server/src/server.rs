@@ -28,7 +28,6 @@ use regent_node::problems::{NodeProblems, ProblemTracker};
 use regent_node::readiness::Readiness;
 use regent_node::replica::Node;
 use regent_raft::{ClusterSecret, SecretTooShort, Sockets, StartError, Storage, Tcp, Timing, Tls};
-use regent_rest as http;
 use regent_rest::events::audit_log::AuditLog;
 use regent_rest::handles::Services;
 use regent_rest::status::{self, Monitor};
@@ -104,7 +103,7 @@ impl Server {
         options.check().map_err(Error::Options)?;
         regent_tls::install_provider();
         // Metrics that are created before the recorder is installed are never recorded.
-        http::metrics::install();
+        regent_rest::metrics::install();
         let browsers = BrowserEndpoint::default();
         let (http_port, peer_listener) = open_ports(&mut options, &browsers).await?;
         let http_addr = options.http;
@@ -188,7 +187,7 @@ impl Server {
         // Boxed, so that tokio's code for a task is compiled once and not for each of these futures.
         tasks.spawn(members.run(stop.clone()).boxed());
         tasks.spawn(node_info_cache::run(node_info, node.clone(), leader, stop.clone()).boxed());
-        tasks.spawn(http::metrics::run_upkeep(stop.clone()).boxed());
+        tasks.spawn(regent_rest::metrics::run_upkeep(stop.clone()).boxed());
         tasks.spawn(metric_history::run(history, node.clone(), stop.clone()).boxed());
         tasks.spawn(bootstrap::run(cluster.clone(), options.clone(), stop.clone()).boxed());
         tasks.spawn(service::run(leader_service.clone(), node.clone(), stop.clone()).boxed());
@@ -245,7 +244,7 @@ impl Server {
         tasks.spawn(cluster.confirm_first_read(stop.clone()).boxed());
         tasks.close();
 
-        let service = Arc::new(http::HttpService::new(services));
+        let service = Arc::new(regent_rest::HttpService::new(services));
         let http = tokio::spawn(http_port.serve(service, options.limits, http_stop.clone()));
         tracing::info!(node = %options.node, http = %http_addr, peer = %peer_addr, "node started");
         Ok(Self {
@@ -412,7 +411,7 @@ enum HttpPort {
 }
 
 impl HttpPort {
-    async fn serve(self, service: Arc<http::HttpService>, limits: Limits, stop: CancellationToken) {
+    async fn serve(self, service: Arc<regent_rest::HttpService>, limits: Limits, stop: CancellationToken) {
         match self {
             Self::Tcp(port) => listener::serve(port, service, limits, stop).await,
             Self::Tls(port) => listener::serve(port, service, limits, stop).await,
