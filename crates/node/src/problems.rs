@@ -69,6 +69,7 @@ impl Finding {
         Self::new(code, "", message)
     }
 
+    #[must_use]
     pub fn shown_to(self, readers: Readers) -> Self {
         Self { readers, ..self }
     }

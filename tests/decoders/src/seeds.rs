@@ -6,7 +6,8 @@ use regent_state::State;
 use crate::operations;
 
 pub(crate) fn snapshots() -> Vec<Vec<u8>> {
-    regent_raft::fuzzing::snapshots(&Vec::from_iter(operations::states().into_iter().map(Replica)))
+    let states: Vec<_> = operations::states().into_iter().map(Replica).collect();
+    regent_raft::fuzzing::snapshots(&states)
 }
 
 /// Returns the items of snapshots, without the leading version byte.

@@ -89,18 +89,21 @@ impl ApiError {
     }
 
     /// Sets `Retry-After`, in seconds.
+    #[must_use]
     pub fn retry_after(mut self, seconds: u64) -> Self {
         self.retry_after = Some(seconds);
         self
     }
 
     /// Appends advice to the detail.
+    #[must_use]
     pub fn with_advice(mut self, advice: &str) -> Self {
         self.problem.detail = format!("{}; {advice}", self.problem.detail);
         self
     }
 
     /// Adds the next action for a session, which each client shows in its own way.
+    #[must_use]
     pub fn with_next(mut self, next: Option<NextAction>) -> Self {
         let member = next.map(|next| (NextAction::KEY.to_owned(), serde_json::json!(next)));
         self.problem.extra.extend(member);
@@ -113,6 +116,7 @@ impl ApiError {
     }
 
     /// Sets the revision at which the request was decided, for `X-Regent-Index`.
+    #[must_use]
     pub fn at(mut self, revision: Revision) -> Self {
         self.revision = Some(revision);
         self
@@ -335,6 +339,7 @@ fn ids(nodes: &[NodeId]) -> Vec<u64> {
 }
 
 /// Answers requests to unknown paths.
+#[expect(clippy::unused_async, reason = "a handler of axum must be async")]
 pub async fn no_route() -> ApiError {
     ApiError::new(
         Code::RouteNotFound,

@@ -110,6 +110,7 @@ impl Page {
     }
 
     /// Returns a page that starts at the same record, and has at most `limit` records.
+    #[must_use]
     pub fn shortened(&self, limit: usize) -> Self {
         let limit = limit.clamp(1, self.limit);
         Self {

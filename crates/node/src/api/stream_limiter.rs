@@ -45,6 +45,7 @@ impl StreamLimiter {
     }
 
     /// Sets a lower limit per user or agent.
+    #[must_use]
     pub const fn with_limit_each(mut self, limit: usize) -> Self {
         self.limit_each = limit;
         self

@@ -82,7 +82,7 @@ impl State for Names {
                 supported: LEVEL,
             }));
         }
-        Ok(Arc::new(decode::<Self>(&Vec::from_iter(chunks).concat())?))
+        Ok(Arc::new(decode::<Self>(&chunks.collect::<Vec<_>>().concat())?))
     }
 
     fn digest(&self) -> u64 {
