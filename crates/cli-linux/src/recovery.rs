@@ -25,7 +25,7 @@ use crate::{input, secrets};
 const ADMIN_TOKEN_FILE: &str = "restored-admin.token";
 /// Request after each restore. The command follows.
 pub(crate) const CHECK_ACCOUNTS: &str = "Users, passwords and roles are as in the backup, so nobody can log in yet. Repeat each \
-    later deletion, new password and lower role, then run:\n   ";
+    later deletion, new password and lower role, then run:";
 
 const RESTORE_HELP: &str = "\
 For a cluster from `regent init`, use `regent init --restore`.
@@ -137,8 +137,9 @@ pub(crate) async fn restore(args: RestoreArgs, format: Format) -> anyhow::Result
     };
     print(format, &record, || {
         print_new_cluster(&founded, &founder, args.new.keep_tokens, Some(&token_file))?;
+        output::line(CHECK_ACCOUNTS)?;
         output::line(format!(
-            "{CHECK_ACCOUNTS} REGENT_TOKEN=\"$(cat '{}')\" regent cluster confirm-accounts --url {}",
+            "    REGENT_TOKEN=\"$(cat '{}')\" regent cluster confirm-accounts --url {}",
             token_file.display(),
             founder.http
         ))

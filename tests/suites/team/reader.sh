@@ -112,6 +112,7 @@ restore() {
   follow "$first" # lists the backups
   FILE=$(awk 'NR == 2 { print $NF }' <<< "$output") follow "$first"
   join_others
+  follow "$first" # confirms the accounts
   wait_until_healthy
   admin 'template get workspace' > /dev/null
   browser read

@@ -264,11 +264,9 @@ async fn print_secrets(layout: &Layout, goal: Goal) -> anyhow::Result<()> {
     }
     output::text("\n`sudo regent cluster add` prints further commands.\n\n")?;
     if goal == Goal::Restore {
-        output::line("Homes wait until all stores are back; see `sudo regent cluster status`.\n")?;
-        return Ok(output::line(format!(
-            "{} sudo regent cluster confirm-accounts",
-            crate::recovery::CHECK_ACCOUNTS
-        ))?);
+        output::text("Homes wait until all stores are back; see `sudo regent cluster status`.\n\n")?;
+        output::line(crate::recovery::CHECK_ACCOUNTS)?;
+        return Ok(output::line("    sudo regent cluster confirm-accounts")?);
     }
     output::line("This link opens the web console as an admin, once. Browsers warn of its certificate")?;
     output::line("until you have run `regent cluster browser-access set`.")?;
