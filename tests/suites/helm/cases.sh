@@ -75,7 +75,7 @@ upgrade_keeps_writes_and_secrets() {
 
   keep_old_nodes 1
   under_load roll_out new old new new
-  eventually refuses 'an older version or are down: node 1' set_secret
+  eventually refuses 'an older version or are down: node 1' use_new_level
   under_load roll_out old old old old
   keep_old_nodes 0
   under_load roll_out new new new new
@@ -85,7 +85,8 @@ upgrade_keeps_writes_and_secrets() {
   touch upgraded
   wait "$holder"
 
-  eventually set_secret > /dev/null
+  eventually use_new_level > /dev/null
+  regent secret set key <<< hunter2 > /dev/null
   regent session create shell --name keyed --secret KEY=key --wait > /dev/null
   # shellcheck disable=SC2016 # The session expands the variable.
   equal "$(regent session exec keyed -- sh -c 'echo $KEY')" hunter2
@@ -94,7 +95,7 @@ upgrade_keeps_writes_and_secrets() {
 }
 
 keep_old_nodes() { kubectl patch statefulset "$name" -p "spec: {updateStrategy: {rollingUpdate: {partition: $1}}}"; }
-set_secret() { regent secret set key <<< hunter2; }
+use_new_level() { regent cluster default-quota --sessions 1000; }
 
 # roll_out TAG TAG-OF-EACH-NODE...
 roll_out() {
