@@ -12,7 +12,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use async_trait::async_trait;
 use regent_types::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
@@ -21,25 +21,27 @@ use tokio::net::{TcpListener, TcpStream};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A network: opens connections and listens on ports.
+#[async_trait]
 pub trait Sockets: fmt::Debug + Send + Sync + 'static {
     /// Connects to `address` (`host:port`).
-    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>>;
+    async fn connect(&self, address: &str) -> io::Result<Stream>;
 
     /// Listens on `address`.
-    fn bind(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Port>>>;
+    async fn bind(&self, address: SocketAddr) -> io::Result<Box<dyn Port>>;
 
     /// Secures an accepted connection, for example with TLS. Separate from [`Port::accept`] because it waits
     /// for the other side, which must not block further connections. The caller sets the timeout.
-    fn receive(&self, accepted: Stream) -> BoxFuture<'_, io::Result<Stream>> {
-        Box::pin(std::future::ready(Ok(accepted)))
+    async fn receive(&self, accepted: Stream) -> io::Result<Stream> {
+        Ok(accepted)
     }
 }
 
 /// A listening port.
+#[async_trait]
 pub trait Port: Send + 'static {
     /// Returns the next connection and its remote address. Cancel safe: dropping the future loses no
     /// connection.
-    fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, SocketAddr)>>;
+    async fn accept(&mut self) -> io::Result<(Stream, SocketAddr)>;
 }
 
 /// The two halves of a connection. Written data is sent immediately.
@@ -80,30 +82,27 @@ impl Stream {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Tcp;
 
+#[async_trait]
 impl Sockets for Tcp {
-    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
-        Box::pin(async move { Stream::from_tcp(regent_dial::connect(address, CONNECT_TIMEOUT).await?) })
+    async fn connect(&self, address: &str) -> io::Result<Stream> {
+        Stream::from_tcp(regent_dial::connect(address, CONNECT_TIMEOUT).await?)
     }
 
-    fn bind(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Port>>> {
-        Box::pin(async move {
-            let port: Box<dyn Port> = Box::new(TcpListener::bind(address).await?);
-            Ok(port)
-        })
+    async fn bind(&self, address: SocketAddr) -> io::Result<Box<dyn Port>> {
+        Ok(Box::new(TcpListener::bind(address).await?))
     }
 }
 
+#[async_trait]
 impl Port for TcpListener {
-    fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, SocketAddr)>> {
-        Box::pin(async move {
-            loop {
-                let (stream, from) = TcpListener::accept(self).await?;
-                // A connection that has already closed must not count as an error of the port, because the
-                // listener pauses after such errors.
-                if let Ok(stream) = Stream::from_tcp(stream) {
-                    return Ok((stream, from));
-                }
+    async fn accept(&mut self) -> io::Result<(Stream, SocketAddr)> {
+        loop {
+            let (stream, from) = TcpListener::accept(self).await?;
+            // A connection that has already closed must not count as an error of the port, because the
+            // listener pauses after such errors.
+            if let Ok(stream) = Stream::from_tcp(stream) {
+                return Ok((stream, from));
             }
-        })
+        }
     }
 }

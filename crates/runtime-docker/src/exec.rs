@@ -1,10 +1,11 @@
 //! Starts programs in sessions for users.
 
+use async_trait::async_trait;
 use bollard::Docker;
 use bollard::container::LogOutput;
 use bollard::exec::{CreateExecOptions, ResizeExecOptions, StartExecOptions, StartExecResults};
 use bollard::models::ExecConfig;
-use futures::future::{BoxFuture, FutureExt as _};
+use futures::future::FutureExt as _;
 use futures::stream::StreamExt as _;
 use regent_runtime::exec::{
     EXPORTS, ProgramControl, ProgramOutput, StartedProgram, TERM, exports, in_shell, kill, lacks_shell,
@@ -194,41 +195,36 @@ struct Control {
     has_terminal: bool,
 }
 
+#[async_trait]
 impl ProgramControl for Control {
-    fn resize(&self, size: TerminalSize) -> BoxFuture<'_, ()> {
-        async move {
-            if self.has_terminal {
-                let size = ResizeExecOptions {
-                    width: size.width,
-                    height: size.height,
-                };
-                if let Err(error) = self.docker.resize_exec(&self.exec, size).await {
-                    tracing::debug!(error = message(&error), "failed to resize a terminal");
-                }
+    async fn resize(&self, size: TerminalSize) {
+        if self.has_terminal {
+            let size = ResizeExecOptions {
+                width: size.width,
+                height: size.height,
+            };
+            if let Err(error) = self.docker.resize_exec(&self.exec, size).await {
+                tracing::debug!(error = message(&error), "failed to resize a terminal");
             }
         }
-        .boxed()
     }
 
-    fn signal(&self, signal: &'static str) -> BoxFuture<'_, ()> {
-        async move {
-            let Some(pid) = self.pid else { return };
-            let options = CreateExecOptions {
-                cmd: Some(kill(pid, signal)),
-                ..CreateExecOptions::default()
-            };
-            let options_of_start = StartExecOptions {
-                detach: true,
-                ..StartExecOptions::default()
-            };
-            let sent = async {
-                let exec = self.docker.create_exec(&self.container, options).await?;
-                self.docker.start_exec(&exec.id, Some(options_of_start)).await
-            };
-            if let Err(error) = sent.await {
-                tracing::debug!(error = message(&error), "failed to send a signal to a program");
-            }
+    async fn signal(&self, signal: &'static str) {
+        let Some(pid) = self.pid else { return };
+        let options = CreateExecOptions {
+            cmd: Some(kill(pid, signal)),
+            ..CreateExecOptions::default()
+        };
+        let options_of_start = StartExecOptions {
+            detach: true,
+            ..StartExecOptions::default()
+        };
+        let sent = async {
+            let exec = self.docker.create_exec(&self.container, options).await?;
+            self.docker.start_exec(&exec.id, Some(options_of_start)).await
+        };
+        if let Err(error) = sent.await {
+            tracing::debug!(error = message(&error), "failed to send a signal to a program");
         }
-        .boxed()
     }
 }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -180,6 +181,7 @@ fn connect_error(host: &str, source: bollard::errors::Error) -> RuntimeError {
     }
 }
 
+#[async_trait]
 impl Runtime for DockerRuntime {
     fn kind(&self) -> RuntimeKind {
         RuntimeKind::Docker
@@ -209,36 +211,32 @@ impl Runtime for DockerRuntime {
         Some(&self.backend.engine_info.deadlines.as_ref()?.deadlines)
     }
 
-    fn lacks<'a>(&'a self, name: &'a str) -> BoxFuture<'a, bool> {
-        Box::pin(async move {
-            match name.parse() {
-                // If the engine fails, the agent reports that instead.
-                Ok(image) if name.starts_with(LOCAL_IMAGE_PREFIX) => matches!(
-                    crate::images::exists(&self.backend.docker, &image).await,
-                    Ok(false)
-                ),
-                Ok(_) | Err(_) => false,
-            }
-        })
+    async fn lacks(&self, name: &str) -> bool {
+        match name.parse() {
+            // If the engine fails, the agent reports that instead.
+            Ok(image) if name.starts_with(LOCAL_IMAGE_PREFIX) => matches!(
+                crate::images::exists(&self.backend.docker, &image).await,
+                Ok(false)
+            ),
+            Ok(_) | Err(_) => false,
+        }
     }
 
-    fn check(&self, _: bool) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(self.backend.check_separation())
+    async fn check(&self, _: bool) -> Result<(), RuntimeError> {
+        self.backend.check_separation().await
     }
 
     fn set_cluster(&self, cluster: &ClusterId) {
         self.backend.join(cluster);
     }
 
-    fn take_over(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(async move {
-            self.backend.check_fence(token).await?;
-            // The previous leader may have crashed during a start or stop. A slow engine must not delay the takeover.
-            let backend = Arc::clone(&self.backend);
-            tokio::spawn(async move { backend.remove_unused_networks(token).await });
-            self.complete_starts();
-            Ok(())
-        })
+    async fn take_over(&self, token: FencingToken) -> Result<(), RuntimeError> {
+        self.backend.check_fence(token).await?;
+        // The previous leader may have crashed during a start or stop. A slow engine must not delay the takeover.
+        let backend = Arc::clone(&self.backend);
+        tokio::spawn(async move { backend.remove_unused_networks(token).await });
+        self.complete_starts();
+        Ok(())
     }
 
     fn complete_starts(&self) {
@@ -251,167 +249,151 @@ impl Runtime for DockerRuntime {
     }
 
     /// Removes the agent's helpers, its unused networks and the files of its relay.
-    fn clean_up(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(async move {
-            self.backend.check_fence(token).await?;
-            let containers = self
-                .backend
-                .list_containers(&self.backend.require_scope()?, None)
-                .await?;
-            // A new agent with this id needs the same helpers, and may use another fence file. So also check the tokens of the
-            // containers.
-            FenceError::check(token, containers.iter().map(|container| container.identity.token))?;
+    async fn clean_up(&self, token: FencingToken) -> Result<(), RuntimeError> {
+        self.backend.check_fence(token).await?;
+        let containers = self
+            .backend
+            .list_containers(&self.backend.require_scope()?, None)
+            .await?;
+        // A new agent with this id needs the same helpers, and may use another fence file. So also check the tokens of the
+        // containers.
+        FenceError::check(token, containers.iter().map(|container| container.identity.token))?;
 
-            // Remove unfinished starts. The caller cannot know them, because `list` omits them.
-            for container in containers {
-                if container.phase() == ContainerPhase::Created {
-                    self.backend
-                        .stop(&container.session_ref(token), Duration::ZERO)
-                        .await?;
-                }
-            }
-            self.backend.try_remove_unused_networks(token).await?;
-
-            // Turn separation off before removing the helpers, so that the next check does not start `Tool::Separate` again.
-            *self.backend.separation.lock().await = Separation::default();
-            let helpers = self.backend.helper_containers(None).await;
-            for id in helpers.map_err(engine_error("cannot list the helpers"))? {
+        // Remove unfinished starts. The caller cannot know them, because `list` omits them.
+        for container in containers {
+            if container.phase() == ContainerPhase::Created {
                 self.backend
-                    .remove_by_force(&id)
-                    .await
-                    .map_err(engine_error("cannot remove a helper"))?;
+                    .stop(&container.session_ref(token), Duration::ZERO)
+                    .await?;
             }
-            let removed = self
-                .backend
-                .remove_holders(&self.backend.require_scope()?, None)
-                .await;
-            removed.map_err(engine_error("cannot remove the files of the relay"))
-        })
+        }
+        self.backend.try_remove_unused_networks(token).await?;
+
+        // Turn separation off before removing the helpers, so that the next check does not start `Tool::Separate` again.
+        *self.backend.separation.lock().await = Separation::default();
+        let helpers = self.backend.helper_containers(None).await;
+        for id in helpers.map_err(engine_error("cannot list the helpers"))? {
+            self.backend
+                .remove_by_force(&id)
+                .await
+                .map_err(engine_error("cannot remove a helper"))?;
+        }
+        let removed = self
+            .backend
+            .remove_holders(&self.backend.require_scope()?, None)
+            .await;
+        removed.map_err(engine_error("cannot remove the files of the relay"))
     }
 
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async { *self.backend.is_closed.write().await = true })
+    async fn close(&self) {
+        *self.backend.is_closed.write().await = true
     }
 
-    fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
-        Box::pin(self.backend.start(spec))
+    async fn start(&self, spec: &StartSpec) -> Result<Observed, RuntimeError> {
+        self.backend.start(spec).await
     }
 
-    fn stop<'a>(
-        &'a self,
-        session: &'a SessionRef,
-        grace: Duration,
-    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
-        Box::pin(self.backend.stop(session, grace))
+    async fn stop(&self, session: &SessionRef, grace: Duration) -> Result<(), RuntimeError> {
+        self.backend.stop(session, grace).await
     }
 
-    fn homes(&self) -> BoxFuture<'_, Result<Vec<HomeReport>, RuntimeError>> {
-        Box::pin(self.backend.homes())
+    async fn homes(&self) -> Result<Vec<HomeReport>, RuntimeError> {
+        self.backend.homes().await
     }
 
     fn home_access(&self) -> Option<&dyn HomeAccess> {
         Some(self)
     }
 
-    fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> BoxFuture<'_, Result<Revision, RuntimeError>> {
-        Box::pin(self.backend.home_stamp(home, stamp))
+    async fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> Result<Revision, RuntimeError> {
+        self.backend.home_stamp(home, stamp).await
     }
 
-    fn raise_home_stamp(
+    async fn raise_home_stamp(
         &self,
         home: HomeId,
         stamp: HomeStamp,
         value: Revision,
-    ) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(self.backend.raise_home_stamp(home, stamp, value))
+    ) -> Result<(), RuntimeError> {
+        self.backend.raise_home_stamp(home, stamp, value).await
     }
 
-    fn remove_home(&self, home: HomeId, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(self.backend.remove_home(home, token))
+    async fn remove_home(&self, home: HomeId, token: FencingToken) -> Result<(), RuntimeError> {
+        self.backend.remove_home(home, token).await
     }
 
-    fn halt<'a>(
-        &'a self,
-        session: &'a SessionRef,
-        grace: Duration,
-    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
-        Box::pin(self.backend.halt(session, grace))
+    async fn halt(&self, session: &SessionRef, grace: Duration) -> Result<(), RuntimeError> {
+        self.backend.halt(session, grace).await
     }
 
-    fn hibernate<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
-        Box::pin(self.backend.hibernate(session))
+    async fn hibernate(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
+        self.backend.hibernate(session).await
     }
 
-    fn wake<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
-        Box::pin(self.backend.wake(session))
+    async fn wake(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
+        self.backend.wake(session).await
     }
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Observed>, RuntimeError>> {
-        Box::pin(self.backend.list())
+    async fn list(&self) -> Result<Vec<Observed>, RuntimeError> {
+        self.backend.list().await
     }
 
-    fn open<'a>(
-        &'a self,
-        session: &'a SessionName,
+    async fn open(
+        &self,
+        session: &SessionName,
         start_id: StartId,
         target: PortTarget,
-    ) -> BoxFuture<'a, Result<BoxedDuplex, RuntimeError>> {
-        Box::pin(self.backend.open(session, start_id, target))
+    ) -> Result<BoxedDuplex, RuntimeError> {
+        self.backend.open(session, start_id, target).await
     }
 
-    fn logs<'a>(
-        &'a self,
-        session: &'a SessionName,
+    async fn logs(
+        &self,
+        session: &SessionName,
         start_id: StartId,
-        request: &'a LogRequest,
-    ) -> BoxFuture<'a, Result<LogStream, RuntimeError>> {
-        Box::pin(self.backend.logs(session, start_id, request))
+        request: &LogRequest,
+    ) -> Result<LogStream, RuntimeError> {
+        self.backend.logs(session, start_id, request).await
     }
 
-    fn file_program<'a>(
-        &'a self,
-        session: &'a SessionName,
+    async fn file_program(
+        &self,
+        session: &SessionName,
         start_id: StartId,
-    ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>> {
-        Box::pin(async move {
-            let container = self.backend.running_container(session, start_id, "copy files of");
-            let record = crate::names::record(&container.await?.inspected);
-            // The executable of the relay needs nothing from the image. The engine's archive calls would act as root.
-            let mut command = record.map(|record| record.relay).unwrap_or_default();
-            // Replace the subcommand `relay`, which is the last word.
-            command.pop().ok_or_else(|| RuntimeError::WrongState {
-                session: session.clone(),
-                action: "copy files of",
-                state: "has a container without the label of Regent".to_owned(),
-            })?;
-            command.push("files".to_owned());
-            Ok(command)
-        })
+    ) -> Result<Vec<String>, RuntimeError> {
+        let container = self.backend.running_container(session, start_id, "copy files of");
+        let record = crate::names::record(&container.await?.inspected);
+        // The executable of the relay needs nothing from the image. The engine's archive calls would act as root.
+        let mut command = record.map(|record| record.relay).unwrap_or_default();
+        // Replace the subcommand `relay`, which is the last word.
+        command.pop().ok_or_else(|| RuntimeError::WrongState {
+            session: session.clone(),
+            action: "copy files of",
+            state: "has a container without the label of Regent".to_owned(),
+        })?;
+        command.push("files".to_owned());
+        Ok(command)
     }
 
-    fn exec<'a>(
-        &'a self,
-        session: &'a SessionName,
+    async fn exec(
+        &self,
+        session: &SessionName,
         start_id: StartId,
-        request: &'a ExecRequest,
-    ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>> {
-        Box::pin(self.backend.exec(session, start_id, request))
+        request: &ExecRequest,
+    ) -> Result<StartedProgram, RuntimeError> {
+        self.backend.exec(session, start_id, request).await
     }
 
-    fn usage<'a>(
-        &'a self,
-        session: &'a SessionName,
-        start_id: StartId,
-    ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
-        Box::pin(self.backend.usage(session, start_id))
+    async fn usage(&self, session: &SessionName, start_id: StartId) -> Result<SessionUsage, RuntimeError> {
+        self.backend.usage(session, start_id).await
     }
 
-    fn disk_usage<'a>(&'a self, target: &'a DiskTarget) -> BoxFuture<'a, Result<DiskUsage, RuntimeError>> {
-        Box::pin(self.backend.disk_usage(self, target))
+    async fn disk_usage(&self, target: &DiskTarget) -> Result<DiskUsage, RuntimeError> {
+        self.backend.disk_usage(self, target).await
     }
 
-    fn disk_space(&self) -> BoxFuture<'_, Vec<DiskSpace>> {
-        Box::pin(self.backend.disk_space())
+    async fn disk_space(&self) -> Vec<DiskSpace> {
+        self.backend.disk_space().await
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {
@@ -419,24 +401,23 @@ impl Runtime for DockerRuntime {
     }
 }
 
+#[async_trait]
 impl HomeAccess for DockerRuntime {
-    fn has_home(&self, home: HomeId) -> BoxFuture<'_, Result<bool, RuntimeError>> {
-        Box::pin(async move {
-            let scope = self.backend.require_scope()?;
-            Ok(self.backend.own_home(&scope, home).await?.exists)
-        })
+    async fn has_home(&self, home: HomeId) -> Result<bool, RuntimeError> {
+        let scope = self.backend.require_scope()?;
+        Ok(self.backend.own_home(&scope, home).await?.exists)
     }
 
-    fn start_helper(&self, spec: HelperSpec) -> BoxFuture<'_, Result<BoxedDuplex, RuntimeError>> {
-        Box::pin(self.backend.start_helper(spec))
+    async fn start_helper(&self, spec: HelperSpec) -> Result<BoxedDuplex, RuntimeError> {
+        self.backend.start_helper(spec).await
     }
 
-    fn freeze<'a>(&'a self, session: &'a SessionName, start_id: StartId) -> BoxFuture<'a, Option<Thaw>> {
-        Box::pin(self.backend.clone().freeze(session, start_id))
+    async fn freeze(&self, session: &SessionName, start_id: StartId) -> Option<Thaw> {
+        self.backend.clone().freeze(session, start_id).await
     }
 
     /// The engine's init wakes each second, so the processor time of a container says nothing.
-    fn activity<'a>(&'a self, _: &'a SessionName, _: StartId) -> BoxFuture<'a, Option<u64>> {
-        Box::pin(async { None })
+    async fn activity(&self, _: &SessionName, _: StartId) -> Option<u64> {
+        None
     }
 }

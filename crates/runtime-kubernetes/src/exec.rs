@@ -3,6 +3,7 @@
 //! Invariant: a program has an exit code only after all of its output was received. The engine sends the status last, so a
 //! connection that ends without one is an error.
 
+use async_trait::async_trait;
 use bytes::Bytes;
 use futures::SinkExt as _;
 use futures::channel::{mpsc, oneshot};
@@ -272,34 +273,29 @@ struct Control {
     _task: AbortOnDropHandle<()>,
 }
 
+#[async_trait]
 impl ProgramControl for Control {
-    fn resize(&self, size: TerminalSize) -> BoxFuture<'_, ()> {
-        async move {
-            if let Some(mut sizes) = self.sizes.clone() {
-                // Fails only after the end of the program.
-                let _ = sizes.send(size).await;
-            }
+    async fn resize(&self, size: TerminalSize) {
+        if let Some(mut sizes) = self.sizes.clone() {
+            // Fails only after the end of the program.
+            let _ = sizes.send(size).await;
         }
-        .boxed()
     }
 
-    fn signal(&self, signal: &'static str) -> BoxFuture<'_, ()> {
-        async move {
-            let Some(pid) = self.pid else { return };
-            // In a later pod, another process has this id.
-            if !self.client.has_pod(&self.pod, &self.pod_uid).await {
-                return;
-            }
-            let request = ExecRequest::default();
-            match start(&self.client, &self.pod, &request, kill(pid, signal)).await {
-                Ok(connection) => {
-                    drop(connection.output);
-                    connection.status.await;
-                }
-                Err(error) => tracing::debug!(%error, "failed to send a signal to a program"),
-            }
+    async fn signal(&self, signal: &'static str) {
+        let Some(pid) = self.pid else { return };
+        // In a later pod, another process has this id.
+        if !self.client.has_pod(&self.pod, &self.pod_uid).await {
+            return;
         }
-        .boxed()
+        let request = ExecRequest::default();
+        match start(&self.client, &self.pod, &request, kill(pid, signal)).await {
+            Ok(connection) => {
+                drop(connection.output);
+                connection.status.await;
+            }
+            Err(error) => tracing::debug!(%error, "failed to send a signal to a program"),
+        }
     }
 }
 

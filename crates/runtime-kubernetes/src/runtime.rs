@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::{BoxFuture, TryFutureExt as _};
 use futures::stream::BoxStream;
 use regent_runtime::disk::{DiskTarget, DiskUsage};
@@ -65,6 +66,7 @@ impl KubernetesRuntime {
     }
 }
 
+#[async_trait]
 impl Runtime for KubernetesRuntime {
     fn kind(&self) -> RuntimeKind {
         RuntimeKind::Kubernetes
@@ -82,9 +84,9 @@ impl Runtime for KubernetesRuntime {
         &[TemplateKind::Image, TemplateKind::Pod]
     }
 
-    fn lacks<'a>(&'a self, name: &'a str) -> BoxFuture<'a, bool> {
+    async fn lacks(&self, name: &str) -> bool {
         // A pod can land on any node, so its image must come from a registry.
-        Box::pin(async move { name.starts_with(LOCAL_IMAGE_PREFIX) })
+        name.starts_with(LOCAL_IMAGE_PREFIX)
     }
 
     fn is_shared(&self) -> bool {
@@ -101,112 +103,96 @@ impl Runtime for KubernetesRuntime {
         }
     }
 
-    fn take_over(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(async move { self.backend.check_fence(token).await.map(drop) })
+    async fn take_over(&self, token: FencingToken) -> Result<(), RuntimeError> {
+        self.backend.check_fence(token).await.map(drop)
     }
 
-    fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
-        Box::pin(self.backend.start(spec).map_err(wait_if_temporary))
+    async fn start(&self, spec: &StartSpec) -> Result<Observed, RuntimeError> {
+        self.backend.start(spec).map_err(wait_if_temporary).await
     }
 
-    fn stop<'a>(
-        &'a self,
-        session: &'a SessionRef,
-        grace: Duration,
-    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
-        Box::pin(self.backend.stop(session, grace))
+    async fn stop(&self, session: &SessionRef, grace: Duration) -> Result<(), RuntimeError> {
+        self.backend.stop(session, grace).await
     }
 
-    fn homes(&self) -> BoxFuture<'_, Result<Vec<HomeReport>, RuntimeError>> {
-        Box::pin(self.backend.homes())
+    async fn homes(&self) -> Result<Vec<HomeReport>, RuntimeError> {
+        self.backend.homes().await
     }
 
-    fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> BoxFuture<'_, Result<Revision, RuntimeError>> {
-        Box::pin(self.backend.home_stamp(home, stamp))
+    async fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> Result<Revision, RuntimeError> {
+        self.backend.home_stamp(home, stamp).await
     }
 
-    fn raise_home_stamp(
+    async fn raise_home_stamp(
         &self,
         home: HomeId,
         stamp: HomeStamp,
         value: Revision,
-    ) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(self.backend.raise_home_stamp(home, stamp, value))
+    ) -> Result<(), RuntimeError> {
+        self.backend.raise_home_stamp(home, stamp, value).await
     }
 
-    fn remove_home(&self, home: HomeId, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(self.backend.remove_home(home, token))
+    async fn remove_home(&self, home: HomeId, token: FencingToken) -> Result<(), RuntimeError> {
+        self.backend.remove_home(home, token).await
     }
 
-    fn halt<'a>(
-        &'a self,
-        session: &'a SessionRef,
-        grace: Duration,
-    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
-        Box::pin(self.backend.halt(session, grace))
+    async fn halt(&self, session: &SessionRef, grace: Duration) -> Result<(), RuntimeError> {
+        self.backend.halt(session, grace).await
     }
 
-    fn hibernate<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
-        Box::pin(self.backend.hibernate(session))
+    async fn hibernate(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
+        self.backend.hibernate(session).await
     }
 
-    fn wake<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
-        Box::pin(self.backend.wake(session).map_err(wait_if_temporary))
+    async fn wake(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
+        self.backend.wake(session).map_err(wait_if_temporary).await
     }
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Observed>, RuntimeError>> {
-        Box::pin(self.backend.list())
+    async fn list(&self) -> Result<Vec<Observed>, RuntimeError> {
+        self.backend.list().await
     }
 
-    fn open<'a>(
-        &'a self,
-        session: &'a SessionName,
+    async fn open(
+        &self,
+        session: &SessionName,
         start_id: StartId,
         target: PortTarget,
-    ) -> BoxFuture<'a, Result<BoxedDuplex, RuntimeError>> {
-        Box::pin(self.backend.open(session, start_id, target))
+    ) -> Result<BoxedDuplex, RuntimeError> {
+        self.backend.open(session, start_id, target).await
     }
 
-    fn logs<'a>(
-        &'a self,
-        session: &'a SessionName,
+    async fn logs(
+        &self,
+        session: &SessionName,
         start_id: StartId,
-        request: &'a LogRequest,
-    ) -> BoxFuture<'a, Result<LogStream, RuntimeError>> {
-        Box::pin(self.backend.logs(session, start_id, request))
+        request: &LogRequest,
+    ) -> Result<LogStream, RuntimeError> {
+        self.backend.logs(session, start_id, request).await
     }
 
     fn loses_log_in_hibernation(&self) -> bool {
         true
     }
 
-    fn file_program<'a>(
-        &'a self,
-        _: &'a SessionName,
-        _: StartId,
-    ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>> {
-        Box::pin(async { Ok(regent_runtime::exec::script(include_str!("files.sh"), &[])) })
+    async fn file_program(&self, _: &SessionName, _: StartId) -> Result<Vec<String>, RuntimeError> {
+        Ok(regent_runtime::exec::script(include_str!("files.sh"), &[]))
     }
 
-    fn exec<'a>(
-        &'a self,
-        session: &'a SessionName,
+    async fn exec(
+        &self,
+        session: &SessionName,
         start_id: StartId,
-        request: &'a ExecRequest,
-    ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>> {
-        Box::pin(self.backend.exec(session, start_id, request))
+        request: &ExecRequest,
+    ) -> Result<StartedProgram, RuntimeError> {
+        self.backend.exec(session, start_id, request).await
     }
 
-    fn usage<'a>(
-        &'a self,
-        session: &'a SessionName,
-        start_id: StartId,
-    ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
-        Box::pin(self.backend.usage(session, start_id))
+    async fn usage(&self, session: &SessionName, start_id: StartId) -> Result<SessionUsage, RuntimeError> {
+        self.backend.usage(session, start_id).await
     }
 
-    fn disk_usage<'a>(&'a self, target: &'a DiskTarget) -> BoxFuture<'a, Result<DiskUsage, RuntimeError>> {
-        Box::pin(self.backend.disk_usage(self, target))
+    async fn disk_usage(&self, target: &DiskTarget) -> Result<DiskUsage, RuntimeError> {
+        self.backend.disk_usage(self, target).await
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {

@@ -14,7 +14,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::future::{BoxFuture, FutureExt as _};
+use async_trait::async_trait;
+use futures::future::FutureExt as _;
 use futures::stream::{self, StreamExt as _};
 use regent_runtime::exec::{ProgramControl, SIGNAL_BASE, StartedProgram, output_of};
 use regent_types::exec::{Channel, TerminalSize};
@@ -152,20 +153,19 @@ struct Control {
     terminal: Option<OwnedFd>,
 }
 
+#[async_trait]
 impl ProgramControl for Control {
-    fn resize(&self, size: TerminalSize) -> BoxFuture<'_, ()> {
+    async fn resize(&self, size: TerminalSize) {
         if let Some(terminal) = &self.terminal {
             // Fails only after the end of the program.
             let _ = set_size(terminal, size);
         }
-        std::future::ready(()).boxed()
     }
 
-    fn signal(&self, signal: &'static str) -> BoxFuture<'_, ()> {
+    async fn signal(&self, signal: &'static str) {
         if let Ok(signal) = format!("SIG{signal}").parse::<nix::sys::signal::Signal>() {
             // Fails only after the end of the session, or if the session does not read its requests.
             let _ = channel::send(&self.connection.0, &Request::Signal(signal as i32), &[]);
         }
-        std::future::ready(()).boxed()
     }
 }

@@ -21,7 +21,7 @@ use std::process::Child;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use async_trait::async_trait;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use regent_stream::BoxedDuplex;
@@ -177,6 +177,7 @@ impl ProcessRuntime {
     }
 }
 
+#[async_trait]
 impl Runtime for ProcessRuntime {
     fn kind(&self) -> RuntimeKind {
         RuntimeKind::Process
@@ -197,10 +198,10 @@ impl Runtime for ProcessRuntime {
         &[TemplateKind::Command]
     }
 
-    fn lacks<'a>(&'a self, name: &'a str) -> BoxFuture<'a, bool> {
+    async fn lacks(&self, name: &str) -> bool {
         let name = name.to_owned();
         let state = self.state.clone();
-        Box::pin(regent_runtime::run_blocking(move || {
+        regent_runtime::run_blocking(move || {
             let is_visible = |file: PathBuf| match &state.engine.sandboxes {
                 Some(sandboxes) => sandboxes.see(&file),
                 None => file.exists(),
@@ -209,11 +210,14 @@ impl Runtime for ProcessRuntime {
             // An absolute name replaces the folder.
             let mut files = std::env::split_paths(&path).map(|folder| folder.join(&name));
             !name.starts_with(LOCAL_IMAGE_PREFIX) && !files.any(is_visible)
-        }))
+        })
+        .await
     }
 
-    fn check(&self, thorough: bool) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(self.state.blocking(move |engine| engine.check_machine(thorough)))
+    async fn check(&self, thorough: bool) -> Result<(), RuntimeError> {
+        self.state
+            .blocking(move |engine| engine.check_machine(thorough))
+            .await
     }
 
     fn deadlines(&self) -> Option<&Deadlines> {
@@ -228,45 +232,35 @@ impl Runtime for ProcessRuntime {
         self.state.engine.cluster.get_or_init(|| cluster.clone());
     }
 
-    fn take_over(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(self.state.blocking(move |engine| engine.take_over(token)))
+    async fn take_over(&self, token: FencingToken) -> Result<(), RuntimeError> {
+        self.state.blocking(move |engine| engine.take_over(token)).await
     }
 
-    fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
-        Box::pin(async move {
-            let spec = spec.clone();
-            let in_flight = self.state.engine.starts.token();
-            let launched = self.state.blocking(move |engine| {
-                let _in_flight = in_flight;
-                engine.start(&spec)
-            });
-            self.finish_start(launched.await?).await
-        })
+    async fn start(&self, spec: &StartSpec) -> Result<Observed, RuntimeError> {
+        let spec = spec.clone();
+        let in_flight = self.state.engine.starts.token();
+        let launched = self.state.blocking(move |engine| {
+            let _in_flight = in_flight;
+            engine.start(&spec)
+        });
+        self.finish_start(launched.await?).await
     }
 
-    fn clean_up(&self, _: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(async {
-            self.state.engine.starts.close();
-            self.state.engine.starts.wait().await;
-            Ok(())
-        })
+    async fn clean_up(&self, _: FencingToken) -> Result<(), RuntimeError> {
+        self.state.engine.starts.close();
+        self.state.engine.starts.wait().await;
+        Ok(())
     }
 
-    fn stop<'a>(
-        &'a self,
-        session: &'a SessionRef,
-        grace: Duration,
-    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
-        Box::pin(async move {
-            let session = session.clone();
-            self.state
-                .blocking(move |engine| engine.stop(&session, grace))
-                .await
-        })
+    async fn stop(&self, session: &SessionRef, grace: Duration) -> Result<(), RuntimeError> {
+        let session = session.clone();
+        self.state
+            .blocking(move |engine| engine.stop(&session, grace))
+            .await
     }
 
-    fn homes(&self) -> BoxFuture<'_, Result<Vec<HomeReport>, RuntimeError>> {
-        Box::pin(self.state.blocking(Engine::homes))
+    async fn homes(&self) -> Result<Vec<HomeReport>, RuntimeError> {
+        self.state.blocking(Engine::homes).await
     }
 
     fn is_local(&self) -> bool {
@@ -277,158 +271,132 @@ impl Runtime for ProcessRuntime {
         Some(self)
     }
 
-    fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> BoxFuture<'_, Result<Revision, RuntimeError>> {
-        Box::pin(self.state.blocking(move |engine| engine.home_stamp(home, stamp)))
+    async fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> Result<Revision, RuntimeError> {
+        self.state
+            .blocking(move |engine| engine.home_stamp(home, stamp))
+            .await
     }
 
-    fn raise_home_stamp(
+    async fn raise_home_stamp(
         &self,
         home: HomeId,
         stamp: HomeStamp,
         value: Revision,
-    ) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(
-            self.state
-                .blocking(move |engine| engine.raise_home_stamp(home, stamp, value)),
-        )
+    ) -> Result<(), RuntimeError> {
+        self.state
+            .blocking(move |engine| engine.raise_home_stamp(home, stamp, value))
+            .await
     }
 
-    fn remove_home(&self, home: HomeId, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(self.state.blocking(move |engine| engine.remove_home(home, token)))
+    async fn remove_home(&self, home: HomeId, token: FencingToken) -> Result<(), RuntimeError> {
+        self.state
+            .blocking(move |engine| engine.remove_home(home, token))
+            .await
     }
 
-    fn halt<'a>(
-        &'a self,
-        session: &'a SessionRef,
-        grace: Duration,
-    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
+    async fn halt(&self, session: &SessionRef, grace: Duration) -> Result<(), RuntimeError> {
         let session = session.clone();
-        Box::pin(self.state.blocking(move |engine| engine.halt(&session, grace)))
+        self.state
+            .blocking(move |engine| engine.halt(&session, grace))
+            .await
     }
 
-    fn hibernate<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
-        Box::pin(async move {
-            let session = session.clone();
-            self.state
-                .blocking(move |engine| engine.hibernate(&session))
-                .await
-        })
+    async fn hibernate(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
+        let session = session.clone();
+        self.state
+            .blocking(move |engine| engine.hibernate(&session))
+            .await
     }
 
-    fn wake<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
-        Box::pin(async move {
-            let session = session.clone();
-            let launched = self.state.blocking(move |engine| engine.wake(&session)).await?;
-            self.finish_start(launched).await
-        })
+    async fn wake(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
+        let session = session.clone();
+        let launched = self.state.blocking(move |engine| engine.wake(&session)).await?;
+        self.finish_start(launched).await
     }
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Observed>, RuntimeError>> {
-        Box::pin(async move {
-            let found = self.state.blocking(Engine::list).await?;
-            let mut sessions = Vec::with_capacity(found.len());
-            for (observed, to_watch) in found {
-                if let Some(process) = to_watch {
-                    self.state
-                        .watch(&observed.session, observed.start_id, process, None);
-                }
-                sessions.push(observed);
+    async fn list(&self) -> Result<Vec<Observed>, RuntimeError> {
+        let found = self.state.blocking(Engine::list).await?;
+        let mut sessions = Vec::with_capacity(found.len());
+        for (observed, to_watch) in found {
+            if let Some(process) = to_watch {
+                self.state
+                    .watch(&observed.session, observed.start_id, process, None);
             }
-            Ok(sessions)
-        })
+            sessions.push(observed);
+        }
+        Ok(sessions)
     }
 
-    fn open<'a>(
-        &'a self,
-        session: &'a SessionName,
+    async fn open(
+        &self,
+        session: &SessionName,
         start_id: StartId,
         target: PortTarget,
-    ) -> BoxFuture<'a, Result<BoxedDuplex, RuntimeError>> {
-        Box::pin(async move {
-            let name = session.clone();
-            let route = {
-                let _permit = self.state.searches.acquire().await;
-                let find = move |engine: &Engine| engine.route(&name, start_id, target);
-                self.state.blocking(find).await?
-            };
-            let connected = match route {
-                Route::Machine(addresses) => TcpStream::connect(&*addresses).await.map(Some),
-                Route::Sandbox(port) => {
-                    exec::connect(&self.state.engine.layout.session(session).path, port).await
-                }
-            };
-            let stream = connected.map_err(|error| unreachable(session, target, &error.to_string()))?;
-            let stream = stream.ok_or_else(|| unreachable(session, target, NO_LISTENER))?;
-            let _ = stream.set_nodelay(true);
-            let stream: BoxedDuplex = Box::new(stream);
-            Ok(stream)
-        })
+    ) -> Result<BoxedDuplex, RuntimeError> {
+        let name = session.clone();
+        let route = {
+            let _permit = self.state.searches.acquire().await;
+            let find = move |engine: &Engine| engine.route(&name, start_id, target);
+            self.state.blocking(find).await?
+        };
+        let connected = match route {
+            Route::Machine(addresses) => TcpStream::connect(&*addresses).await.map(Some),
+            Route::Sandbox(port) => {
+                exec::connect(&self.state.engine.layout.session(session).path, port).await
+            }
+        };
+        let stream = connected.map_err(|error| unreachable(session, target, &error.to_string()))?;
+        let stream = stream.ok_or_else(|| unreachable(session, target, NO_LISTENER))?;
+        let _ = stream.set_nodelay(true);
+        Ok(Box::new(stream))
     }
 
-    fn logs<'a>(
-        &'a self,
-        session: &'a SessionName,
+    async fn logs(
+        &self,
+        session: &SessionName,
         start_id: StartId,
-        request: &'a LogRequest,
-    ) -> BoxFuture<'a, Result<LogStream, RuntimeError>> {
+        request: &LogRequest,
+    ) -> Result<LogStream, RuntimeError> {
         let session = session.clone();
         let request = request.clone();
-        Box::pin(
-            self.state
-                .blocking(move |engine| engine.logs(&session, start_id, &request)),
-        )
+        self.state
+            .blocking(move |engine| engine.logs(&session, start_id, &request))
+            .await
     }
 
-    fn file_program<'a>(
-        &'a self,
-        _: &'a SessionName,
-        _: StartId,
-    ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>> {
+    async fn file_program(&self, _: &SessionName, _: StartId) -> Result<Vec<String>, RuntimeError> {
         // `regent internal enter` resolves this path, so it also works in a sandbox and after an upgrade.
         let command = ["/proc/self/exe", "internal", "files"];
-        Box::pin(async move { Ok(command.map(str::to_owned).into()) })
+        Ok(command.map(str::to_owned).into())
     }
 
-    fn exec<'a>(
-        &'a self,
-        session: &'a SessionName,
+    async fn exec(
+        &self,
+        session: &SessionName,
         start_id: StartId,
-        request: &'a ExecRequest,
-    ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>> {
-        Box::pin(async move {
-            let name = session.clone();
-            let inspect = move |engine: &Engine| engine.inspect_existing(&name, start_id);
-            let state = self.state.blocking(inspect).await?.observed.state;
-            state.require_running(session, "start a program in")?;
-            let started = exec::start(&self.state.engine.layout.session(session).path, request).await;
-            // The session may have received the request, so it must not be repeated.
-            started.map_err(|error| RuntimeError::Engine {
-                what: "cannot start a program in the session".to_owned(),
-                retryable: false,
-                source: error.into(),
-            })
+        request: &ExecRequest,
+    ) -> Result<StartedProgram, RuntimeError> {
+        let name = session.clone();
+        let inspect = move |engine: &Engine| engine.inspect_existing(&name, start_id);
+        let state = self.state.blocking(inspect).await?.observed.state;
+        state.require_running(session, "start a program in")?;
+        let started = exec::start(&self.state.engine.layout.session(session).path, request).await;
+        // The session may have received the request, so it must not be repeated.
+        started.map_err(|error| RuntimeError::Engine {
+            what: "cannot start a program in the session".to_owned(),
+            retryable: false,
+            source: error.into(),
         })
     }
 
-    fn usage<'a>(
-        &'a self,
-        session: &'a SessionName,
-        start_id: StartId,
-    ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
-        Box::pin(usage::measure(&self.state, session, start_id))
+    async fn usage(&self, session: &SessionName, start_id: StartId) -> Result<SessionUsage, RuntimeError> {
+        usage::measure(&self.state, session, start_id).await
     }
 
-    fn disk_usage<'a>(&'a self, target: &'a DiskTarget) -> BoxFuture<'a, Result<DiskUsage, RuntimeError>> {
+    async fn disk_usage(&self, target: &DiskTarget) -> Result<DiskUsage, RuntimeError> {
         let target = target.clone();
-        Box::pin(async move {
-            disk::measure(
-                &self
-                    .state
-                    .blocking(move |engine| engine.folders_of(&target))
-                    .await?,
-            )
-            .await
-        })
+        let folders = self.state.blocking(move |engine| engine.folders_of(&target));
+        disk::measure(&folders.await?).await
     }
 
     fn is_deleting_files(&self) -> bool {
@@ -436,13 +404,9 @@ impl Runtime for ProcessRuntime {
         engine.trash.is_being_emptied() || engine.homes_trash.is_being_emptied()
     }
 
-    fn disk_space(&self) -> BoxFuture<'_, Vec<DiskSpace>> {
+    async fn disk_space(&self) -> Vec<DiskSpace> {
         let layout = &self.state.engine.layout;
-        Box::pin(disk::space_of(vec![
-            layout.sessions(),
-            layout.temporary_homes(),
-            layout.homes(),
-        ]))
+        disk::space_of(vec![layout.sessions(), layout.temporary_homes(), layout.homes()]).await
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {

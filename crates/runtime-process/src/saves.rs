@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Instant;
 
+use async_trait::async_trait;
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use regent_linux::family::Family;
 use regent_linux::lifeline::stat;
 use regent_runtime::saves::{Access, FREEZE_TIMEOUT, HELPER_MEMORY_BYTES, HelperSpec, HomeAccess, Thaw};
@@ -40,69 +40,62 @@ const LOGGED_ERROR_BYTES: u64 = 1024;
 /// Path of the home in the helper's sandbox.
 const HOME: &str = "/.home";
 
+#[async_trait]
 impl HomeAccess for ProcessRuntime {
-    fn has_home(&self, home: HomeId) -> BoxFuture<'_, Result<bool, RuntimeError>> {
-        Box::pin(
-            self.state
-                .blocking(move |engine| Ok(engine.existing_home(home)?.is_some())),
-        )
+    async fn has_home(&self, home: HomeId) -> Result<bool, RuntimeError> {
+        self.state
+            .blocking(move |engine| Ok(engine.existing_home(home)?.is_some()))
+            .await
     }
 
-    fn start_helper(&self, spec: HelperSpec) -> BoxFuture<'_, Result<BoxedDuplex, RuntimeError>> {
-        Box::pin(async move {
-            let command = self
-                .state
-                .blocking(move |engine| helper_command(engine, &spec))
-                .await?;
-            let (pipe, mut child) = spawn(command).map_err(io_error("cannot start the helper"))?;
-            tokio::spawn(async move { child.wait().await });
-            let pipe: BoxedDuplex = Box::new(pipe);
-            Ok(pipe)
-        })
+    async fn start_helper(&self, spec: HelperSpec) -> Result<BoxedDuplex, RuntimeError> {
+        let command = self
+            .state
+            .blocking(move |engine| helper_command(engine, &spec))
+            .await?;
+        let (pipe, mut child) = spawn(command).map_err(io_error("cannot start the helper"))?;
+        tokio::spawn(async move { child.wait().await });
+        Ok(Box::new(pipe))
     }
 
-    fn freeze<'a>(&'a self, session: &'a SessionName, start_id: StartId) -> BoxFuture<'a, Option<Thaw>> {
-        Box::pin(async move {
-            let state = self.state.clone();
-            let session = session.clone();
-            let mut command = Command::new(&state.engine.options.regent);
-            command
-                .args(["internal", "freeze"])
-                .arg(state.engine.layout.data());
-            command
-                .args([session.to_string(), start_id.to_string()])
-                .process_group(0);
-            let (mut pipe, mut child) = spawn(command).ok()?;
-            let ended = tokio::spawn(async move {
-                let code = child.wait().await.ok().and_then(|status| status.code());
-                // If a signal has killed the freezing process, the session may still be frozen, so the agent thaws it.
-                if code.is_none() {
-                    let thaw = move |engine: &Engine| {
-                        let thawed = lock_awake(&engine.layout, &session, start_id)
-                            .and_then(|(_lock, running)| signals::thaw(&running, &BTreeSet::new()));
-                        thawed.map_err(io_error("cannot resume the session's processes"))
-                    };
-                    let error = state.blocking(thaw).await.err().map(tracing::field::display);
-                    tracing::warn!(error, "the freeze of a session was killed; resuming the session");
-                }
-                code == Some(0)
-            });
+    async fn freeze(&self, session: &SessionName, start_id: StartId) -> Option<Thaw> {
+        let state = self.state.clone();
+        let session = session.clone();
+        let mut command = Command::new(&state.engine.options.regent);
+        command
+            .args(["internal", "freeze"])
+            .arg(state.engine.layout.data());
+        command
+            .args([session.to_string(), start_id.to_string()])
+            .process_group(0);
+        let (mut pipe, mut child) = spawn(command).ok()?;
+        let ended = tokio::spawn(async move {
+            let code = child.wait().await.ok().and_then(|status| status.code());
+            // If a signal has killed the freezing process, the session may still be frozen, so the agent thaws it.
+            if code.is_none() {
+                let thaw = move |engine: &Engine| {
+                    let thawed = lock_awake(&engine.layout, &session, start_id)
+                        .and_then(|(_lock, running)| signals::thaw(&running, &BTreeSet::new()));
+                    thawed.map_err(io_error("cannot resume the session's processes"))
+                };
+                let error = state.blocking(thaw).await.err().map(tracing::field::display);
+                tracing::warn!(error, "the freeze of a session was killed; resuming the session");
+            }
+            code == Some(0)
+        });
 
-            // `freeze_main` writes a byte when the session is frozen, and thaws the session when the pipe closes.
-            pipe.read_u8().await.ok()?;
-            let thaw = async move {
-                drop(pipe);
-                ended.await.unwrap_or(false)
-            };
-            Some(thaw.boxed())
-        })
+        // `freeze_main` writes a byte when the session is frozen, and thaws the session when the pipe closes.
+        pipe.read_u8().await.ok()?;
+        let thaw = async move {
+            drop(pipe);
+            ended.await.unwrap_or(false)
+        };
+        Some(thaw.boxed())
     }
 
-    fn activity<'a>(&'a self, session: &'a SessionName, _: StartId) -> BoxFuture<'a, Option<u64>> {
+    async fn activity(&self, session: &SessionName, _: StartId) -> Option<u64> {
         let folder = self.state.engine.layout.session(session);
-        Box::pin(regent_runtime::run_blocking(move || {
-            activity(&folder.running().ok()??).ok()
-        }))
+        regent_runtime::run_blocking(move || activity(&folder.running().ok()??).ok()).await
     }
 }
 

@@ -9,6 +9,7 @@
 
 use std::io;
 
+use async_trait::async_trait;
 use bytes::{Bytes, BytesMut};
 use futures::future::{BoxFuture, Shared};
 use futures::stream::{self, BoxStream, StreamExt as _};
@@ -73,12 +74,13 @@ pub struct StartedProgram {
 }
 
 /// Controls a program that was started in a session.
+#[async_trait]
 pub trait ProgramControl: Send + Sync {
     /// Changes the size of the terminal. Does nothing without a terminal.
-    fn resize(&self, size: TerminalSize) -> BoxFuture<'_, ()>;
+    async fn resize(&self, size: TerminalSize);
 
     /// Sends a signal, such as `INT`, to the program and its children. Does nothing after its end.
-    fn signal(&self, signal: &'static str) -> BoxFuture<'_, ()>;
+    async fn signal(&self, signal: &'static str);
 }
 
 /// Returns the command that starts a program through the shell of its container. The shell runs `prologue` first.

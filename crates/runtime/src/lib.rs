@@ -21,7 +21,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use async_trait::async_trait;
 use futures::stream::BoxStream;
 use regent_linux::deadlines::Deadlines;
 use regent_stream::BoxedDuplex;
@@ -113,6 +113,7 @@ impl std::str::FromStr for RuntimeKind {
 ///
 /// Calls may take long, because a stop waits for its grace period. Callers may run calls for different
 /// sessions in parallel. Dropping a returned future does not undo the action.
+#[async_trait]
 pub trait Runtime: Send + Sync + 'static {
     // Properties of the backend.
 
@@ -158,7 +159,7 @@ pub trait Runtime: Send + Sync + 'static {
     }
 
     /// Raises the backend's fence to this token. Actions with older tokens are rejected from then on.
-    fn take_over(&self, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>>;
+    async fn take_over(&self, token: FencingToken) -> Result<(), RuntimeError>;
 
     /// Completes, in the background, the starts of a killed agent whose sessions already count as running. An agent without
     /// replicas calls this when it starts. [`Runtime::take_over`] includes it.
@@ -166,62 +167,52 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// Checks that this machine can start sessions, whatever their templates are. A `thorough` check may run a program. The error
     /// is for operators. The agent also checks that [`Runtime::list`] works.
-    fn check(&self, thorough: bool) -> BoxFuture<'_, Result<(), RuntimeError>> {
+    async fn check(&self, thorough: bool) -> Result<(), RuntimeError> {
         let _ = thorough;
-        Box::pin(async { Ok(()) })
+        Ok(())
     }
 
     /// Returns true if a template that requires this software cannot start here. `name` is a program, or an image with
     /// [`LOCAL_IMAGE_PREFIX`](regent_types::template::LOCAL_IMAGE_PREFIX). A runtime lacks nothing of the kind that it does not use.
-    fn lacks<'a>(&'a self, name: &'a str) -> BoxFuture<'a, bool> {
+    async fn lacks(&self, name: &str) -> bool {
         let _ = name;
-        Box::pin(async { false })
+        false
     }
 
     /// Waits for calls that would create objects after the agent has exited, and makes no more of them.
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::ready(()))
-    }
+    async fn close(&self) {}
 
     /// Removes what the runtime has created for itself. Call this after the last stop of an agent that does not return.
     ///
     /// Also settles cancelled starts: afterwards, each of them is either removed or part of [`Runtime::list`].
-    fn clean_up(&self, _: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(std::future::ready(Ok(())))
+    async fn clean_up(&self, _: FencingToken) -> Result<(), RuntimeError> {
+        Ok(())
     }
 
     // Life of a session.
 
     /// Starts a session. Returns the existing session if this start was already started. Returns the session as exited
     /// if its program exits before its port accepts connections.
-    fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>>;
+    async fn start(&self, spec: &StartSpec) -> Result<Observed, RuntimeError>;
 
     /// Hibernates a running session, which then uses no CPU time.
-    fn hibernate<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>>;
+    async fn hibernate(&self, session: &SessionRef) -> Result<Observed, RuntimeError>;
 
     /// Wakes a hibernated session.
-    fn wake<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>>;
+    async fn wake(&self, session: &SessionRef) -> Result<Observed, RuntimeError>;
 
     /// Ends the program of a running or hibernated session, but keeps its log where possible. The session
     /// is then listed as exited, never with [`Exit::Unknown`]. Succeeds if the session has exited or does not exist.
-    fn halt<'a>(
-        &'a self,
-        session: &'a SessionRef,
-        grace: Duration,
-    ) -> BoxFuture<'a, Result<(), RuntimeError>>;
+    async fn halt(&self, session: &SessionRef, grace: Duration) -> Result<(), RuntimeError>;
 
     /// Stops a session and removes everything that belongs to it except its home. `grace` limits its
     /// [grace period](StartSpec::grace). Succeeds if the session does not exist.
-    fn stop<'a>(
-        &'a self,
-        session: &'a SessionRef,
-        grace: Duration,
-    ) -> BoxFuture<'a, Result<(), RuntimeError>>;
+    async fn stop(&self, session: &SessionRef, grace: Duration) -> Result<(), RuntimeError>;
 
     /// Lists all sessions, sorted by name. Needs no fencing token, because it changes nothing. Takes no
     /// locks, so sessions that are being started or stopped may appear as exited or be missing. Callers must
     /// ignore sessions for which they have an action in progress.
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Observed>, RuntimeError>>;
+    async fn list(&self) -> Result<Vec<Observed>, RuntimeError>;
 
     /// Returns a stream of future events. Sessions started by an earlier agent process send events only after
     /// the first `list`.
@@ -230,18 +221,18 @@ pub trait Runtime: Send + Sync + 'static {
     // Homes.
 
     /// Lists the homes that sessions of this agent have created.
-    fn homes(&self) -> BoxFuture<'_, Result<Vec<HomeReport>, RuntimeError>>;
+    async fn homes(&self) -> Result<Vec<HomeReport>, RuntimeError>;
 
     /// Returns a stamp of a home, or 0 if the home or the stamp does not exist.
-    fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> BoxFuture<'_, Result<Revision, RuntimeError>>;
+    async fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> Result<Revision, RuntimeError>;
 
     /// Raises a stamp of a home durably. Does nothing if the home does not exist, or if the stamp is not lower.
-    fn raise_home_stamp(
+    async fn raise_home_stamp(
         &self,
         home: HomeId,
         stamp: HomeStamp,
         value: Revision,
-    ) -> BoxFuture<'_, Result<(), RuntimeError>>;
+    ) -> Result<(), RuntimeError>;
 
     /// Returns the access that saves need, or `None` if this runtime cannot save homes.
     fn home_access(&self) -> Option<&dyn saves::HomeAccess> {
@@ -249,57 +240,53 @@ pub trait Runtime: Send + Sync + 'static {
     }
 
     /// Deletes a home. The caller makes sure that no running or hibernated session uses it. Succeeds if it does not exist.
-    fn remove_home(&self, home: HomeId, token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>>;
+    async fn remove_home(&self, home: HomeId, token: FencingToken) -> Result<(), RuntimeError>;
 
     // Access to a session.
 
     /// Connects to a port of a running session. Changes nothing, so it needs no fencing token.
     ///
     /// Connects only to programs of this session, never to those of the host or of other sessions.
-    fn open<'a>(
-        &'a self,
-        session: &'a SessionName,
+    async fn open(
+        &self,
+        session: &SessionName,
         start_id: StartId,
         target: PortTarget,
-    ) -> BoxFuture<'a, Result<BoxedDuplex, RuntimeError>>;
+    ) -> Result<BoxedDuplex, RuntimeError>;
 
     /// Reads the log of a session that has not been removed, also after its program exited. A followed log ends with the
     /// program. [`LogRequest::previous`] has no effect.
-    fn logs<'a>(
-        &'a self,
-        session: &'a SessionName,
+    async fn logs(
+        &self,
+        session: &SessionName,
         start_id: StartId,
-        request: &'a LogRequest,
-    ) -> BoxFuture<'a, Result<LogStream, RuntimeError>>;
+        request: &LogRequest,
+    ) -> Result<LogStream, RuntimeError>;
 
     /// Returns the command with which [`Runtime::exec`] starts the program that copies [files](regent_types::exec::files).
-    fn file_program<'a>(
-        &'a self,
-        session: &'a SessionName,
+    async fn file_program(
+        &self,
+        session: &SessionName,
         start_id: StartId,
-    ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>>;
+    ) -> Result<Vec<String>, RuntimeError>;
 
     /// Starts a program in a running session, with the user, environment and limits of the session.
-    fn exec<'a>(
-        &'a self,
-        session: &'a SessionName,
+    async fn exec(
+        &self,
+        session: &SessionName,
         start_id: StartId,
-        request: &'a ExecRequest,
-    ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>>;
+        request: &ExecRequest,
+    ) -> Result<StartedProgram, RuntimeError>;
 
     // Measurements.
 
     /// Measures a running session, including the programs that users started in it. Takes about [`regent_linux::usage::INTERVAL`].
-    fn usage<'a>(
-        &'a self,
-        session: &'a SessionName,
-        start_id: StartId,
-    ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>>;
+    async fn usage(&self, session: &SessionName, start_id: StartId) -> Result<SessionUsage, RuntimeError>;
 
     /// Measures the files of a session, also after its end where that is possible.
-    fn disk_usage<'a>(&'a self, target: &'a DiskTarget) -> BoxFuture<'a, Result<DiskUsage, RuntimeError>> {
+    async fn disk_usage(&self, target: &DiskTarget) -> Result<DiskUsage, RuntimeError> {
         let _ = target;
-        Box::pin(async { Err(disk::failed(std::io::ErrorKind::Unsupported.into())) })
+        Err(disk::failed(std::io::ErrorKind::Unsupported.into()))
     }
 
     /// Returns true while the files of removed sessions or homes are deleted in the background, so that their space is about to return.
@@ -308,7 +295,7 @@ pub trait Runtime: Send + Sync + 'static {
     }
 
     /// Returns the space of the file systems that sessions fill, as far as this process can see them. Must be cheap.
-    fn disk_space(&self) -> BoxFuture<'_, Vec<DiskSpace>> {
-        Box::pin(async { Vec::new() })
+    async fn disk_space(&self) -> Vec<DiskSpace> {
+        Vec::new()
     }
 }

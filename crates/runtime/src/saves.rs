@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use async_trait::async_trait;
 use futures::future::BoxFuture;
 use regent_stream::BoxedDuplex;
 use regent_types::frame::HomeReport;
@@ -18,19 +19,20 @@ pub const FREEZE_TIMEOUT: Duration = Duration::from_millis(850);
 pub type Thaw = BoxFuture<'static, bool>;
 
 /// Access to the homes of a runtime.
+#[async_trait]
 pub trait HomeAccess: Send + Sync {
     /// Returns whether this agent has a folder or volume for a home.
-    fn has_home(&self, home: HomeId) -> BoxFuture<'_, Result<bool, RuntimeError>>;
+    async fn has_home(&self, home: HomeId) -> Result<bool, RuntimeError>;
 
     /// Starts `regent internal home`, with the isolation of a session and without a network. Returns its standard input and
     /// output. The helper ends soon after they are dropped.
-    fn start_helper(&self, spec: HelperSpec) -> BoxFuture<'_, Result<BoxedDuplex, RuntimeError>>;
+    async fn start_helper(&self, spec: HelperSpec) -> Result<BoxedDuplex, RuntimeError>;
 
     /// Freezes a running session for at most [`FREEZE_TIMEOUT`]. Returns `None` if that is not possible now.
-    fn freeze<'a>(&'a self, session: &'a SessionName, start_id: StartId) -> BoxFuture<'a, Option<Thaw>>;
+    async fn freeze(&self, session: &SessionName, start_id: StartId) -> Option<Thaw>;
 
     /// Returns a number that stays the same only while no process of the session runs, or `None` if that is unknown.
-    fn activity<'a>(&'a self, session: &'a SessionName, start_id: StartId) -> BoxFuture<'a, Option<u64>>;
+    async fn activity(&self, session: &SessionName, start_id: StartId) -> Option<u64>;
 }
 
 /// Everything that a runtime needs to start a helper.

@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use async_trait::async_trait;
 use bytes::{Buf, Bytes};
-use futures::future::BoxFuture;
 use regent_raft::{Port, Sockets, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -32,71 +32,68 @@ struct HostSockets {
     host: Host,
 }
 
+#[async_trait]
 impl Sockets for HostSockets {
-    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
-        Box::pin(async move {
-            let unknown = || {
-                io::Error::new(
-                    io::ErrorKind::NotFound,
-                    format!("no simulated machine has the address {address}"),
-                )
+    async fn connect(&self, address: &str) -> io::Result<Stream> {
+        let unknown = || {
+            io::Error::new(
+                io::ErrorKind::NotFound,
+                format!("no simulated machine has the address {address}"),
+            )
+        };
+        let address: SocketAddr = address.parse().map_err(|_| unknown())?;
+        let to = host_of(address).ok_or_else(unknown)?;
+        let id = {
+            let mut inner = self.network.lock();
+            let id = inner.next_connection;
+            inner.next_connection += 1;
+            let connection = Connection {
+                client: Endpoint::new(self.host),
+                server: Endpoint::new(to),
+                port: address.port(),
+                state: ConnectState::Requested,
+                waker: None,
             };
-            let address: SocketAddr = address.parse().map_err(|_| unknown())?;
-            let to = host_of(address).ok_or_else(unknown)?;
-            let id = {
-                let mut inner = self.network.lock();
-                let id = inner.next_connection;
-                inner.next_connection += 1;
-                let connection = Connection {
-                    client: Endpoint::new(self.host),
-                    server: Endpoint::new(to),
-                    port: address.port(),
-                    state: ConnectState::Requested,
-                    waker: None,
-                };
-                inner.connections.insert(id, connection);
-                let at = inner.now + inner.delay(self.host, to);
-                inner.schedule(at, NetworkEvent::ConnectRequest(id));
-                id
+            inner.connections.insert(id, connection);
+            let at = inner.now + inner.delay(self.host, to);
+            inner.schedule(at, NetworkEvent::ConnectRequest(id));
+            id
+        };
+        // Dropping the stream closes the connection if the caller stops waiting.
+        let stream = stream(&self.network, id, Side::Client);
+        std::future::poll_fn(|context| {
+            let mut inner = self.network.lock();
+            let Some(connection) = inner.connections.get_mut(&id) else {
+                return Poll::Ready(Err(io::Error::from(io::ErrorKind::ConnectionAborted)));
             };
-            // Dropping the stream closes the connection if the caller stops waiting.
-            let stream = stream(&self.network, id, Side::Client);
-            std::future::poll_fn(|context| {
-                let mut inner = self.network.lock();
-                let Some(connection) = inner.connections.get_mut(&id) else {
-                    return Poll::Ready(Err(io::Error::from(io::ErrorKind::ConnectionAborted)));
-                };
-                match connection.state {
-                    ConnectState::Established => Poll::Ready(Ok(())),
-                    ConnectState::Refused => Poll::Ready(Err(io::ErrorKind::ConnectionRefused.into())),
-                    ConnectState::Requested => {
-                        connection.waker = Some(context.waker().clone());
-                        Poll::Pending
-                    }
+            match connection.state {
+                ConnectState::Established => Poll::Ready(Ok(())),
+                ConnectState::Refused => Poll::Ready(Err(io::ErrorKind::ConnectionRefused.into())),
+                ConnectState::Requested => {
+                    connection.waker = Some(context.waker().clone());
+                    Poll::Pending
                 }
-            })
-            .await
-            .inspect_err(|_| {
-                self.network.lock().connections.remove(&id);
-            })?;
-            Ok(stream)
+            }
         })
+        .await
+        .inspect_err(|_| {
+            self.network.lock().connections.remove(&id);
+        })?;
+        Ok(stream)
     }
 
-    fn bind(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Port>>> {
-        Box::pin(async move {
-            let key = (self.host, address.port());
-            let mut inner = self.network.lock();
-            if inner.ports.contains_key(&key) {
-                return Err(io::ErrorKind::AddrInUse.into());
-            }
-            inner.ports.insert(key, Listener::default());
-            let port: Box<dyn Port> = Box::new(HostPort {
-                network: self.network.clone(),
-                key,
-            });
-            Ok(port)
-        })
+    async fn bind(&self, address: SocketAddr) -> io::Result<Box<dyn Port>> {
+        let key = (self.host, address.port());
+        let mut inner = self.network.lock();
+        if inner.ports.contains_key(&key) {
+            return Err(io::ErrorKind::AddrInUse.into());
+        }
+        inner.ports.insert(key, Listener::default());
+        let port: Box<dyn Port> = Box::new(HostPort {
+            network: self.network.clone(),
+            key,
+        });
+        Ok(port)
     }
 }
 
@@ -105,9 +102,10 @@ struct HostPort {
     key: (Host, u16),
 }
 
+#[async_trait]
 impl Port for HostPort {
-    fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, SocketAddr)>> {
-        Box::pin(std::future::poll_fn(|context| {
+    async fn accept(&mut self) -> io::Result<(Stream, SocketAddr)> {
+        std::future::poll_fn(|context| {
             let mut inner = self.network.lock();
             loop {
                 let Some(listener) = inner.ports.get_mut(&self.key) else {
@@ -124,7 +122,8 @@ impl Port for HostPort {
                     return Poll::Ready(Ok((stream(&self.network, id, Side::Server), from)));
                 }
             }
-        }))
+        })
+        .await
     }
 }
 

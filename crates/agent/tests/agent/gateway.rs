@@ -5,13 +5,14 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use axum::Router;
 use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade};
 use axum::extract::{RawQuery, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use futures::future::{BoxFuture, FutureExt as _};
+use futures::future::FutureExt as _;
 use futures::stream::{self, BoxStream, StreamExt};
 use regent_runtime::exec::{LogStream, ProgramControl, StartedProgram};
 use regent_runtime::fence::FenceError;
@@ -329,17 +330,15 @@ pub(crate) struct FakeRuntime {
 /// Program that exits with its name as the code. If that is no number, it runs until SIGHUP.
 struct FakeProgram(CancellationToken, Arc<AtomicUsize>);
 
+#[async_trait]
 impl ProgramControl for FakeProgram {
-    fn resize(&self, _: TerminalSize) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
-    }
+    async fn resize(&self, _: TerminalSize) {}
 
-    fn signal(&self, signal: &'static str) -> BoxFuture<'_, ()> {
+    async fn signal(&self, signal: &'static str) {
         if signal == "HUP" {
             self.1.fetch_add(1, Ordering::SeqCst);
             self.0.cancel();
         }
-        Box::pin(async {})
     }
 }
 
@@ -408,6 +407,7 @@ impl FakeRuntime {
     }
 }
 
+#[async_trait]
 impl Runtime for FakeRuntime {
     fn kind(&self) -> RuntimeKind {
         RuntimeKind::Process
@@ -426,182 +426,155 @@ impl Runtime for FakeRuntime {
         &[TemplateKind::Command]
     }
 
-    fn take_over(&self, _token: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        tokio::time::sleep(*self.takeover_time.lock().unwrap())
-            .map(Ok)
-            .boxed()
+    async fn take_over(&self, _token: FencingToken) -> Result<(), RuntimeError> {
+        let time = *self.takeover_time.lock().unwrap();
+        tokio::time::sleep(time).await;
+        Ok(())
     }
 
-    fn start<'a>(&'a self, spec: &'a StartSpec) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
-        Box::pin(async move {
-            self.check_fence(spec.token)?;
-            self.starts.fetch_add(1, Ordering::SeqCst);
-            if spec.session.as_str().starts_with("slow") {
-                self.permits.acquire().await.unwrap().forget();
-            }
-            if spec.session.as_str().contains("fail") {
-                return Err(RuntimeError::StartFailed {
-                    session: spec.session.clone(),
-                    reason: "requested by the test".to_owned(),
-                });
-            }
-            if spec.session.as_str().starts_with("panic") {
-                // Skips the panic hook, which would print to the test log.
-                std::panic::resume_unwind(Box::new("requested by the test"));
-            }
-            self.put(spec.session.as_str(), ObservedState::Running);
-            let mut sessions = self.sessions.lock().unwrap();
-            let started = sessions.get_mut(&spec.session).unwrap();
-            (started.start_id, started.notes) = (spec.start_id, spec.notes());
-            if spec.session.as_str() == "brief" {
-                started.state = ObservedState::Exited(Exit::Code(3));
-            }
-            Ok(started.clone())
-        })
+    async fn start(&self, spec: &StartSpec) -> Result<Observed, RuntimeError> {
+        self.check_fence(spec.token)?;
+        self.starts.fetch_add(1, Ordering::SeqCst);
+        if spec.session.as_str().starts_with("slow") {
+            self.permits.acquire().await.unwrap().forget();
+        }
+        if spec.session.as_str().contains("fail") {
+            return Err(RuntimeError::StartFailed {
+                session: spec.session.clone(),
+                reason: "requested by the test".to_owned(),
+            });
+        }
+        if spec.session.as_str().starts_with("panic") {
+            // Skips the panic hook, which would print to the test log.
+            std::panic::resume_unwind(Box::new("requested by the test"));
+        }
+        self.put(spec.session.as_str(), ObservedState::Running);
+        let mut sessions = self.sessions.lock().unwrap();
+        let started = sessions.get_mut(&spec.session).unwrap();
+        (started.start_id, started.notes) = (spec.start_id, spec.notes());
+        if spec.session.as_str() == "brief" {
+            started.state = ObservedState::Exited(Exit::Code(3));
+        }
+        Ok(started.clone())
     }
 
-    fn stop<'a>(
-        &'a self,
-        session: &'a SessionRef,
-        _grace: Duration,
-    ) -> BoxFuture<'a, Result<(), RuntimeError>> {
-        Box::pin(async move {
-            self.sessions.lock().unwrap().remove(&session.session);
-            Ok(())
-        })
+    async fn stop(&self, session: &SessionRef, _grace: Duration) -> Result<(), RuntimeError> {
+        self.sessions.lock().unwrap().remove(&session.session);
+        Ok(())
     }
 
-    fn clean_up(&self, _: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
+    async fn clean_up(&self, _: FencingToken) -> Result<(), RuntimeError> {
         if let Some(session) = self.late_start.lock().unwrap().take() {
             self.put(session, ObservedState::Running);
         }
-        Box::pin(std::future::ready(Ok(())))
+        Ok(())
     }
 
-    fn homes(&self) -> BoxFuture<'_, Result<Vec<regent_runtime::HomeReport>, RuntimeError>> {
-        Box::pin(std::future::ready(Ok(Vec::new())))
+    async fn homes(&self) -> Result<Vec<regent_runtime::HomeReport>, RuntimeError> {
+        Ok(Vec::new())
     }
 
-    fn home_stamp(&self, _: HomeId, _: HomeStamp) -> BoxFuture<'_, Result<Revision, RuntimeError>> {
-        Box::pin(std::future::ready(Ok(Revision(0))))
+    async fn home_stamp(&self, _: HomeId, _: HomeStamp) -> Result<Revision, RuntimeError> {
+        Ok(Revision(0))
     }
 
-    fn raise_home_stamp(
+    async fn raise_home_stamp(&self, _: HomeId, _: HomeStamp, _: Revision) -> Result<(), RuntimeError> {
+        Ok(())
+    }
+
+    async fn remove_home(&self, _: HomeId, _: FencingToken) -> Result<(), RuntimeError> {
+        Ok(())
+    }
+
+    async fn halt(&self, session: &SessionRef, _: Duration) -> Result<(), RuntimeError> {
+        self.check_fence(session.token)?;
+        if let Some(error) = self.halt_errors.lock().unwrap().pop() {
+            return Err(error);
+        }
+        self.change(session, ObservedState::Exited(Exit::Code(0)))
+            .map(drop)
+    }
+
+    async fn hibernate(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
+        self.change(session, ObservedState::Hibernated)
+    }
+
+    async fn wake(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
+        self.change(session, ObservedState::Running)
+    }
+
+    async fn list(&self) -> Result<Vec<Observed>, RuntimeError> {
+        if self.engine_down.load(Ordering::SeqCst) {
+            return Err(RuntimeError::Engine {
+                what: "cannot list sessions".to_owned(),
+                retryable: true,
+                source: "requested by the test".into(),
+            });
+        }
+        let found = self.sessions.lock().unwrap().values().cloned().collect();
+        self.lists.fetch_add(1, Ordering::SeqCst);
+        drop(self.list_answer.lock().await);
+        Ok(found)
+    }
+
+    async fn open(
         &self,
-        _: HomeId,
-        _: HomeStamp,
-        _: Revision,
-    ) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(std::future::ready(Ok(())))
-    }
-
-    fn remove_home(&self, _: HomeId, _: FencingToken) -> BoxFuture<'_, Result<(), RuntimeError>> {
-        Box::pin(std::future::ready(Ok(())))
-    }
-
-    fn halt<'a>(&'a self, session: &'a SessionRef, _: Duration) -> BoxFuture<'a, Result<(), RuntimeError>> {
-        Box::pin(async move {
-            self.check_fence(session.token)?;
-            if let Some(error) = self.halt_errors.lock().unwrap().pop() {
-                return Err(error);
-            }
-            self.change(session, ObservedState::Exited(Exit::Code(0)))
-                .map(drop)
-        })
-    }
-
-    fn hibernate<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
-        Box::pin(async move { self.change(session, ObservedState::Hibernated) })
-    }
-
-    fn wake<'a>(&'a self, session: &'a SessionRef) -> BoxFuture<'a, Result<Observed, RuntimeError>> {
-        Box::pin(async move { self.change(session, ObservedState::Running) })
-    }
-
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Observed>, RuntimeError>> {
-        Box::pin(async move {
-            if self.engine_down.load(Ordering::SeqCst) {
-                return Err(RuntimeError::Engine {
-                    what: "cannot list sessions".to_owned(),
-                    retryable: true,
-                    source: "requested by the test".into(),
-                });
-            }
-            let found = self.sessions.lock().unwrap().values().cloned().collect();
-            self.lists.fetch_add(1, Ordering::SeqCst);
-            drop(self.list_answer.lock().await);
-            Ok(found)
-        })
-    }
-
-    fn open<'a>(
-        &'a self,
-        session: &'a SessionName,
+        session: &SessionName,
         start_id: StartId,
         target: PortTarget,
-    ) -> BoxFuture<'a, Result<BoxedDuplex, RuntimeError>> {
-        Box::pin(async move {
-            self.probes.fetch_add(1, Ordering::SeqCst);
-            if let Some(response) = *self.response.lock().unwrap() {
-                let (client, mut server) = tokio::io::duplex(4096);
-                tokio::spawn(async move {
-                    let _ = server.read_u8().await;
-                    let _ = server.write_all(response.as_bytes()).await;
-                    let _ = server.read_to_end(&mut Vec::new()).await;
-                });
-                return Ok(Box::new(client) as BoxedDuplex);
-            }
-            Err(RuntimeError::PortUnreachable {
-                session: session.clone(),
-                target,
-                reason: format!("generation {start_id} has no ports"),
-            })
+    ) -> Result<BoxedDuplex, RuntimeError> {
+        self.probes.fetch_add(1, Ordering::SeqCst);
+        if let Some(response) = *self.response.lock().unwrap() {
+            let (client, mut server) = tokio::io::duplex(4096);
+            tokio::spawn(async move {
+                let _ = server.read_u8().await;
+                let _ = server.write_all(response.as_bytes()).await;
+                let _ = server.read_to_end(&mut Vec::new()).await;
+            });
+            return Ok(Box::new(client) as BoxedDuplex);
+        }
+        Err(RuntimeError::PortUnreachable {
+            session: session.clone(),
+            target,
+            reason: format!("generation {start_id} has no ports"),
         })
     }
 
-    fn logs<'a>(
-        &'a self,
-        session: &'a SessionName,
+    async fn logs(
+        &self,
+        session: &SessionName,
         _: StartId,
-        _: &'a LogRequest,
-    ) -> BoxFuture<'a, Result<LogStream, RuntimeError>> {
+        _: &LogRequest,
+    ) -> Result<LogStream, RuntimeError> {
         let session = session.clone();
-        Box::pin(async { Err(RuntimeError::NotFound { session }) })
+        Err(RuntimeError::NotFound { session })
     }
 
-    fn file_program<'a>(
-        &'a self,
-        _: &'a SessionName,
-        _: StartId,
-    ) -> BoxFuture<'a, Result<Vec<String>, RuntimeError>> {
-        Box::pin(async { Ok(vec!["files".to_owned()]) })
+    async fn file_program(&self, _: &SessionName, _: StartId) -> Result<Vec<String>, RuntimeError> {
+        Ok(vec!["files".to_owned()])
     }
 
-    fn exec<'a>(
-        &'a self,
-        _: &'a SessionName,
+    async fn exec(
+        &self,
+        _: &SessionName,
         _: StartId,
-        request: &'a ExecRequest,
-    ) -> BoxFuture<'a, Result<StartedProgram, RuntimeError>> {
+        request: &ExecRequest,
+    ) -> Result<StartedProgram, RuntimeError> {
         let hangup = CancellationToken::new();
         let exit = match request.program().parse() {
             Ok(code) => std::future::ready(Ok(code)).boxed(),
             Err(_) => hangup.clone().cancelled_owned().map(|()| Ok(129)).boxed(),
         };
-        Box::pin(std::future::ready(Ok(StartedProgram {
+        Ok(StartedProgram {
             stdin: None,
             output: stream::pending().boxed(),
             exit: exit.shared(),
             control: Box::new(FakeProgram(hangup, self.hangups.clone())),
-        })))
+        })
     }
 
-    fn usage<'a>(
-        &'a self,
-        _: &'a SessionName,
-        _: StartId,
-    ) -> BoxFuture<'a, Result<SessionUsage, RuntimeError>> {
-        Box::pin(async { Ok(SessionUsage::default()) })
+    async fn usage(&self, _: &SessionName, _: StartId) -> Result<SessionUsage, RuntimeError> {
+        Ok(SessionUsage::default())
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {

@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
+use async_trait::async_trait;
 use regent_tls::{Credentials, PEER_HOST};
 use regent_types::NodeId;
 use tokio::io::{AsyncRead, AsyncWrite, Join};
@@ -28,31 +28,28 @@ impl Tls {
     }
 }
 
+#[async_trait]
 impl Sockets for Tls {
-    fn connect<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Stream>> {
-        Box::pin(async move {
-            let stream = join(Tcp.connect(address).await?);
-            let name = ServerName::try_from(PEER_HOST).expect("the name is a valid DNS name");
-            let tls = TlsConnector::from(self.0.peer_client())
-                .connect(name, stream)
-                .await?;
-            let node = certified_node(tls.get_ref().1)?;
-            Ok(split(tls, node))
-        })
+    async fn connect(&self, address: &str) -> io::Result<Stream> {
+        let stream = join(Tcp.connect(address).await?);
+        let name = ServerName::try_from(PEER_HOST).expect("the name is a valid DNS name");
+        let tls = TlsConnector::from(self.0.peer_client())
+            .connect(name, stream)
+            .await?;
+        let node = certified_node(tls.get_ref().1)?;
+        Ok(split(tls, node))
     }
 
-    fn bind(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Port>>> {
-        Tcp.bind(address)
+    async fn bind(&self, address: SocketAddr) -> io::Result<Box<dyn Port>> {
+        Tcp.bind(address).await
     }
 
-    fn receive(&self, accepted: Stream) -> BoxFuture<'_, io::Result<Stream>> {
-        Box::pin(async move {
-            let tls = TlsAcceptor::from(self.0.peer_server())
-                .accept(join(accepted))
-                .await?;
-            let node = certified_node(tls.get_ref().1)?;
-            Ok(split(tls, node))
-        })
+    async fn receive(&self, accepted: Stream) -> io::Result<Stream> {
+        let tls = TlsAcceptor::from(self.0.peer_server())
+            .accept(join(accepted))
+            .await?;
+        let node = certified_node(tls.get_ref().1)?;
+        Ok(split(tls, node))
     }
 }
 
