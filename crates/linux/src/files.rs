@@ -180,9 +180,7 @@ pub fn folder_name(text: &str) -> String {
         // The loop above never produces `%%`, so shortened names cannot equal complete ones.
         name.truncate(MAX_FOLDER_NAME - 2 - 32);
         name.push_str("%%");
-        for byte in &hash[..16] {
-            write!(name, "{byte:02x}").expect("writing to a string never fails");
-        }
+        name.push_str(&hex::encode(&hash[..16]));
     }
     name
 }

@@ -3,8 +3,6 @@
 //! The node that receives a request generates them and writes them into the operation, because evaluating an operation must
 //! have the same result on every node.
 
-use std::fmt::Write as _;
-
 use regent_types::{
     AgentId, CandidateId, CommandId, Epoch, ReplicaName, SessionName, TemplateName, TokenId, UserName,
 };
@@ -28,7 +26,7 @@ pub fn session_name(user: &UserName, template: &TemplateName) -> SessionName {
     let for_template = template.len().min(space - slug.len().min(space / 2));
     let slug = slug[..slug.len().min(space - for_template)].trim_end_matches('-');
     let template = template[..for_template].trim_end_matches('-');
-    SessionName::new(format!("{slug}-{template}-{}", hex(&random::<4>())))
+    SessionName::new(format!("{slug}-{template}-{}", hex::encode(random::<4>())))
         .expect("slug, template and hexadecimal digits make a label of at most 56 characters")
 }
 
@@ -55,28 +53,29 @@ fn slug(text: &str) -> String {
 
 /// Returns a new command id, `cmd-{16 hex digits}`.
 pub fn command_id() -> CommandId {
-    CommandId::new(format!("cmd-{}", hex(&random::<8>()))).expect("a valid id")
+    CommandId::new(format!("cmd-{}", hex::encode(random::<8>()))).expect("a valid id")
 }
 
 /// Returns a new token id, `tok-{16 hex digits}`.
 pub fn token_id() -> TokenId {
-    TokenId::new(format!("tok-{}", hex(&random::<8>()))).expect("a valid id")
+    TokenId::new(format!("tok-{}", hex::encode(random::<8>()))).expect("a valid id")
 }
 
 /// Returns the id of a lease candidate, derived from the idempotency key of its request if there is one.
 pub fn candidate_id(key: Option<[u8; 16]>) -> CandidateId {
-    CandidateId::new(hex(&key.unwrap_or_else(random::<16>))).expect("hexadecimal digits are a valid id")
+    CandidateId::new(hex::encode(key.unwrap_or_else(random::<16>)))
+        .expect("hexadecimal digits are a valid id")
 }
 
 /// Returns the id with which an agent connection is a candidate for leases.
 pub(crate) fn connection_candidate_id(agent: &AgentId, replica: &ReplicaName, epoch: Epoch) -> CandidateId {
     let hash = Sha256::digest(format!("{agent}/{replica}/{epoch}"));
-    CandidateId::new(format!("ws-{}", hex(&hash[..16]))).expect("hexadecimal digits are a valid id")
+    CandidateId::new(format!("ws-{}", hex::encode(&hash[..16]))).expect("hexadecimal digits are a valid id")
 }
 
 /// Returns an id for a request that has none.
 pub fn request_id() -> String {
-    format!("req-{}", hex(&random::<8>()))
+    format!("req-{}", hex::encode(random::<8>()))
 }
 
 /// Returns a new API token and its hash. Only the hash is stored.
@@ -95,15 +94,6 @@ pub fn secret_hash(secret: &str) -> [u8; 32] {
 
 pub fn random<const N: usize>() -> [u8; N] {
     rand::random()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes
-        .iter()
-        .fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-            let _ = write!(text, "{byte:02x}");
-            text
-        })
 }
 
 #[cfg(test)]

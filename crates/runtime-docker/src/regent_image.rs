@@ -6,7 +6,6 @@
 //!   replica can use a partial volume. It removes the volume together with the last container that mounts it.
 
 use std::collections::HashMap;
-use std::fmt::Write as _;
 use std::io::{Read as _, Seek as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -297,10 +296,7 @@ fn tag_of(files: &[ImageFile]) -> std::io::Result<String> {
         ));
         hash.update(start);
     }
-    Ok(hash.finalize()[..8].iter().fold(String::new(), |mut tag, byte| {
-        write!(tag, "{byte:02x}").expect("writing to a string never fails");
-        tag
-    }))
+    Ok(hex::encode(&hash.finalize()[..8]))
 }
 
 /// Writes the root file system of the image to a temporary tar file, which is deleted when its handle is closed.

@@ -5,7 +5,6 @@
 //! clusters can share a namespace, and a session can move to another agent before the first one has removed it.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 use regent_runtime::names::{MAX_LABEL, dns_label};
 use regent_types::{AgentId, ClusterId, FencingToken, HomeId, SessionName, UserId, UserName};
@@ -198,11 +197,7 @@ pub(crate) fn token_of(annotations: Option<&BTreeMap<String, String>>) -> Fencin
 /// Hashes the parts, joined by slashes. No part contains a slash, so different parts give different input.
 fn hash(parts: &[&str], digits: usize) -> String {
     let digest = Sha256::digest(parts.join("/").as_bytes());
-    let mut text = String::with_capacity(digits);
-    for byte in &digest[..digits / 2] {
-        write!(text, "{byte:02x}").expect("writing to a string never fails");
-    }
-    text
+    hex::encode(&digest[..digits / 2])
 }
 
 #[cfg(test)]

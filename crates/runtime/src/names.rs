@@ -3,8 +3,6 @@
 //! User and volume names may contain characters that Docker and Kubernetes reject, which broke resources in
 //! the predecessor system. Changed names end with a 64-bit hash, so different names stay different.
 
-use std::fmt::Write as _;
-
 use sha2::{Digest, Sha256};
 
 /// Maximum length of a DNS label (RFC 1123).
@@ -25,7 +23,7 @@ pub fn dns_label(text: &str, max: usize) -> String {
     if is_valid {
         return text.to_owned();
     }
-    let mut name: String = text
+    let name: String = text
         .chars()
         .map(|c| {
             if c.is_ascii_alphanumeric() {
@@ -36,15 +34,12 @@ pub fn dns_label(text: &str, max: usize) -> String {
         })
         .take(max - HASH_DIGITS - 1)
         .collect();
-    name = name.trim_matches('-').to_owned();
+    let mut name = name.trim_matches('-').to_owned();
     if !name.is_empty() {
         name.push('-');
     }
     let hash = Sha256::digest(text.as_bytes());
-    for byte in &hash[..HASH_DIGITS / 2] {
-        write!(name, "{byte:02x}").expect("writing to a string never fails");
-    }
-    name
+    name + &hex::encode(&hash[..HASH_DIGITS / 2])
 }
 
 #[cfg(test)]

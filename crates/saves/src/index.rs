@@ -182,10 +182,7 @@ pub(crate) fn pack_header(blobs: &[IndexBlob]) -> Vec<u8> {
                 .flat_map(|length| length.get().to_le_bytes()),
         );
         // `rustic_core` shows the bytes of an id only as text.
-        let hex = blob.id.to_hex();
-        let digits = hex.as_str();
-        let byte_at = |at| u8::from_str_radix(&digits[at..at + 2], 16).expect("an id has hexadecimal digits");
-        header.extend((0..digits.len()).step_by(2).map(byte_at));
+        header.extend(hex::decode(blob.id.to_hex().as_str()).expect("an id has hexadecimal digits"));
     }
     header
 }

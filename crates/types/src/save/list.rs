@@ -4,7 +4,7 @@
 //! name of the last list, which the log has, decides the content of the whole repository.
 
 use std::collections::BTreeMap;
-use std::fmt::{self, Write as _};
+use std::fmt;
 
 use crate::id::{FileHash, FileName};
 
@@ -67,11 +67,7 @@ impl FileName {
 
 impl From<[u8; 32]> for FileHash {
     fn from(digest: [u8; 32]) -> Self {
-        let mut text = String::new();
-        for byte in digest {
-            write!(text, "{byte:02x}").expect("a string has room");
-        }
-        Self::new(text).expect("32 bytes have 64 hexadecimal digits")
+        Self::new(hex::encode(digest)).expect("32 bytes have 64 hexadecimal digits")
     }
 }
 
