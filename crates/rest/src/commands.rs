@@ -27,31 +27,17 @@ use utoipa::IntoParams;
 use crate::stored_json;
 use crate::wait::Wait;
 
-/// Query of `GET /commands`.
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct ListCommands {
-    /// Only commands for this agent.
-    agent: Option<AgentId>,
-    /// Only commands of this session.
-    session: Option<SessionName>,
-    /// Only commands with this status.
-    #[param(inline)]
-    status: Option<CommandStatus>,
-    /// Maximum number of records per page: 1 to 1000 [default: 100].
-    #[param(minimum = 1, maximum = 1000)]
-    limit: Option<usize>,
-    /// `nextCursor` of the previous page.
-    cursor: Option<String>,
-    /// `linearizable` (default) sees every write acknowledged before the request. `stale` reads the state of this node,
-    /// even without a quorum.
-    #[serde(default)]
-    #[param(inline)]
-    consistency: Consistency,
-    /// Minimum revision to read, such as the `X-Regent-Index` of an earlier response.
-    #[param(value_type = Option<u64>)]
-    min_index: Option<Revision>,
+regent_node::list_query! {
+    /// Query of `GET /commands`.
+    pub(super) struct ListCommands {
+        /// Only commands for this agent.
+        agent: Option<AgentId>,
+        /// Only commands of this session.
+        session: Option<SessionName>,
+        /// Only commands with this status.
+        #[param(inline)]
+        status: Option<CommandStatus>,
+    }
 }
 
 /// List commands
@@ -61,13 +47,8 @@ pub(super) struct ListCommands {
     params(ListCommands),
     responses((status = 200, description = "One page", body = api::CommandList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>) -> Result<Response> {
-    let page = Page::new("commands", query.limit, query.cursor.as_deref())?;
-    let snapshot = request
-        .view(Read {
-            consistency: query.consistency,
-            min_index: query.min_index,
-        })
-        .await?;
+    let page = query.page("commands")?;
+    let snapshot = request.view(query.read()).await?;
     let state = snapshot.state();
     let matches_query = |command: &&Arc<record::Command>| {
         snapshot.may(Permission::ReadCommand(command))

@@ -22,28 +22,14 @@ use regent_types::{AgentId, HomeName, Revision, UserName, home as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-/// Query of `GET /homes`.
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct ListHomes {
-    /// Only homes of this user. Another user's homes require the role operator.
-    user: Option<UserName>,
-    /// Only homes on this agent.
-    agent: Option<AgentId>,
-    /// Maximum number of records per page: 1 to 1000 [default: 100].
-    #[param(minimum = 1, maximum = 1000)]
-    limit: Option<usize>,
-    /// `nextCursor` of the previous page.
-    cursor: Option<String>,
-    /// `linearizable` (default) sees every write acknowledged before the request. `stale` reads the state of this node,
-    /// even without a quorum.
-    #[serde(default)]
-    #[param(inline)]
-    consistency: Consistency,
-    /// Minimum revision to read, such as the `X-Regent-Index` of an earlier response.
-    #[param(value_type = Option<u64>)]
-    min_index: Option<Revision>,
+regent_node::list_query! {
+    /// Query of `GET /homes`.
+    pub(super) struct ListHomes {
+        /// Only homes of this user. Another user's homes require the role operator.
+        user: Option<UserName>,
+        /// Only homes on this agent.
+        agent: Option<AgentId>,
+    }
 }
 
 /// Query of the requests about one home.
@@ -70,15 +56,8 @@ impl Owner {
     params(ListHomes),
     responses((status = 200, description = "One page", body = api::HomeList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<ListHomes>) -> Result<Response> {
-    let page = Page::new("homes", query.limit, query.cursor.as_deref())?;
-    let consistency = query.consistency;
-    let min_index = query.min_index;
-    let snapshot = request
-        .view(Read {
-            consistency,
-            min_index,
-        })
-        .await?;
+    let page = query.page("homes")?;
+    let snapshot = request.view(query.read()).await?;
     let state = snapshot.state();
     let is_operator = snapshot.may(Permission::ListHomes(None));
     let owner = match &query.user {

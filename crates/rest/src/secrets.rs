@@ -17,27 +17,14 @@ use regent_types::{Revision, SecretName};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-/// Query parameters of the list.
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct ListQuery {
-    /// `user` (default) for the secrets of the caller, or `templates`.
-    #[serde(default)]
-    #[param(inline)]
-    scope: SecretScope,
-    /// Maximum number of records per page: 1 to 1000 [default: 100].
-    #[param(minimum = 1, maximum = 1000)]
-    limit: Option<usize>,
-    /// `nextCursor` of the previous page.
-    cursor: Option<String>,
-    /// `linearizable` (default) or `stale`.
-    #[serde(default)]
-    #[param(inline)]
-    consistency: Consistency,
-    /// Minimum revision to read.
-    #[param(value_type = Option<u64>)]
-    min_index: Option<Revision>,
+regent_node::list_query! {
+    /// Query parameters of the list.
+    pub(super) struct ListQuery {
+        /// `user` (default) for the secrets of the caller, or `templates`.
+        #[serde(default)]
+        #[param(inline)]
+        scope: SecretScope,
+    }
 }
 
 /// Query parameters of a write.
@@ -58,12 +45,8 @@ pub(super) struct WriteQuery {
     params(ListQuery),
     responses((status = 200, description = "One page, without values", body = api::SecretList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<ListQuery>) -> Result<Response> {
-    let page = Page::new("secrets", query.limit, query.cursor.as_deref())?;
-    let read = Read {
-        consistency: query.consistency,
-        min_index: query.min_index,
-    };
-    let snapshot = request.view(read).await?;
+    let page = query.page("secrets")?;
+    let snapshot = request.view(query.read()).await?;
     let owner = owner(snapshot.state(), &snapshot.caller, query.scope)?;
     snapshot.authorize(Permission::ManageSecrets(&owner))?;
     let all = snapshot.state().secrets_of(&owner);

@@ -42,38 +42,24 @@ use crate::wait::Wait;
 /// Attempts to create a session with a generated name and an unchanged template. One almost always suffices.
 const ATTEMPTS: u32 = 4;
 
-/// Query of `GET /sessions`.
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct ListSessions {
-    /// Only sessions of this user. Another user's sessions require the role operator.
-    user: Option<UserName>,
-    /// List the sessions that others share with the caller instead, without their details.
-    #[serde(default)]
-    shared: bool,
-    /// Only sessions in this state.
-    #[param(inline)]
-    state: Option<SessionState>,
-    /// `true` for only the sessions that have not ended, `false` for only those that have.
-    live: Option<bool>,
-    /// Only sessions on this agent.
-    agent: Option<AgentId>,
-    /// Only sessions with this tag.
-    tag: Option<String>,
-    /// Maximum number of records per page: 1 to 1000 [default: 100].
-    #[param(minimum = 1, maximum = 1000)]
-    limit: Option<usize>,
-    /// `nextCursor` of the previous page.
-    cursor: Option<String>,
-    /// `linearizable` (default) sees every write acknowledged before the request. `stale` reads the state of this node,
-    /// even without a quorum.
-    #[serde(default)]
-    #[param(inline)]
-    consistency: Consistency,
-    /// Minimum revision to read, such as the `X-Regent-Index` of an earlier response.
-    #[param(value_type = Option<u64>)]
-    min_index: Option<Revision>,
+regent_node::list_query! {
+    /// Query of `GET /sessions`.
+    pub(super) struct ListSessions {
+        /// Only sessions of this user. Another user's sessions require the role operator.
+        user: Option<UserName>,
+        /// List the sessions that others share with the caller instead, without their details.
+        #[serde(default)]
+        shared: bool,
+        /// Only sessions in this state.
+        #[param(inline)]
+        state: Option<SessionState>,
+        /// `true` for only the sessions that have not ended, `false` for only those that have.
+        live: Option<bool>,
+        /// Only sessions on this agent.
+        agent: Option<AgentId>,
+        /// Only sessions with this tag.
+        tag: Option<String>,
+    }
 }
 
 /// Query of the actions on a session.
@@ -106,13 +92,8 @@ pub(super) struct Deletion {
     params(ListSessions),
     responses((status = 200, description = "One page", body = api::SessionList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>) -> Result<Response> {
-    let page = Page::new("sessions", query.limit, query.cursor.as_deref())?;
-    let snapshot = request
-        .view(Read {
-            consistency: query.consistency,
-            min_index: query.min_index,
-        })
-        .await?;
+    let page = query.page("sessions")?;
+    let snapshot = request.view(query.read()).await?;
     let (owner, guest) = match &query.user {
         _ if query.shared && query.tag.is_some() => {
             return Err(ApiError::field(

@@ -23,26 +23,12 @@ use utoipa::IntoParams;
 
 use crate::users;
 
-/// Query of `GET /tokens`.
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct ListTokens {
-    /// Only tokens of this user. Another user's tokens require the role admin.
-    user: Option<UserName>,
-    /// Maximum number of records per page: 1 to 1000 [default: 100].
-    #[param(minimum = 1, maximum = 1000)]
-    limit: Option<usize>,
-    /// `nextCursor` of the previous page.
-    cursor: Option<String>,
-    /// `linearizable` (default) sees every write acknowledged before the request. `stale` reads the state of this node,
-    /// even without a quorum.
-    #[serde(default)]
-    #[param(inline)]
-    consistency: Consistency,
-    /// Minimum revision to read, such as the `X-Regent-Index` of an earlier response.
-    #[param(value_type = Option<u64>)]
-    min_index: Option<Revision>,
+regent_node::list_query! {
+    /// Query of `GET /tokens`.
+    pub(super) struct ListTokens {
+        /// Only tokens of this user. Another user's tokens require the role admin.
+        user: Option<UserName>,
+    }
 }
 
 /// List tokens
@@ -52,13 +38,8 @@ pub(super) struct ListTokens {
     params(ListTokens),
     responses((status = 200, description = "One page", body = api::TokenList), ReadProblems))]
 pub(super) async fn list(request: ReadRequest, Query(query): Query<ListTokens>) -> Result<Response> {
-    let page = Page::new("tokens", query.limit, query.cursor.as_deref())?;
-    let snapshot = request
-        .view(Read {
-            consistency: query.consistency,
-            min_index: query.min_index,
-        })
-        .await?;
+    let page = query.page("tokens")?;
+    let snapshot = request.view(query.read()).await?;
     let owner = match &query.user {
         None if !snapshot.may(Permission::ListTokens(None)) => Some(snapshot.caller.user()?),
         user => user.as_ref(),

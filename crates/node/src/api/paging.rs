@@ -8,12 +8,8 @@ use std::ops::{Bound, RangeBounds};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use regent_types::Revision;
-use serde::Deserialize;
-use utoipa::IntoParams;
 
 use super::error::{ApiError, Result};
-use super::query::{Consistency, Read};
 
 /// Default page size.
 const DEFAULT_LIMIT: usize = 100;
@@ -22,39 +18,50 @@ pub(crate) const MAX_LIMIT: usize = 1_000;
 /// Maximum length of a key in bytes. The longest key is a lease name: 200 characters of up to four bytes.
 const MAX_KEY_BYTES: usize = 1_024;
 
-/// Query parameters of a list without filters.
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub struct PageQuery {
-    /// Maximum number of records per page: 1 to 1000 [default: 100].
-    #[param(minimum = 1, maximum = 1000)]
-    limit: Option<usize>,
-    /// `nextCursor` of the previous page.
-    cursor: Option<String>,
-    /// `linearizable` (default) sees every write acknowledged before the request. `stale` reads the state of this node,
-    /// even without a quorum.
-    #[serde(default)]
-    #[param(inline)]
-    consistency: Consistency,
-    /// Minimum revision to read, such as the `X-Regent-Index` of an earlier response.
-    #[param(value_type = Option<u64>)]
-    min_index: Option<Revision>,
+/// Defines the query of a list: its filters, followed by the parameters that all lists have.
+///
+/// A macro, because serde cannot reject unknown parameters beside a flattened struct.
+#[macro_export]
+macro_rules! list_query {
+    ($(#[$attribute:meta])* $visibility:vis struct $name:ident { $($filters:tt)* }) => {
+        $(#[$attribute])*
+        #[derive(Debug, serde::Deserialize, utoipa::IntoParams)]
+        #[serde(deny_unknown_fields)]
+        #[into_params(parameter_in = Query)]
+        $visibility struct $name {
+            $($filters)*
+            /// Maximum number of records per page: 1 to 1000 [default: 100].
+            #[param(minimum = 1, maximum = 1000)]
+            limit: Option<usize>,
+            /// `nextCursor` of the previous page.
+            cursor: Option<String>,
+            /// `linearizable` (default) sees every write acknowledged before the request. `stale` reads the state of this node,
+            /// even without a quorum.
+            #[serde(default)]
+            #[param(inline)]
+            consistency: $crate::api::query::Consistency,
+            /// Minimum revision to read, such as the `X-Regent-Index` of an earlier response.
+            #[param(value_type = Option<u64>)]
+            min_index: Option<regent_types::Revision>,
+        }
+
+        impl $name {
+            /// Returns the requested page. `list` is the name of the list, such as `users`.
+            pub fn page(&self, list: &'static str) -> $crate::api::error::Result<$crate::api::paging::Page> {
+                $crate::api::paging::Page::new(list, self.limit, self.cursor.as_deref())
+            }
+
+            /// Returns the requested consistency.
+            pub fn read(&self) -> $crate::api::query::Read {
+                $crate::api::query::Read { consistency: self.consistency, min_index: self.min_index }
+            }
+        }
+    };
 }
 
-impl PageQuery {
-    /// Returns the requested page. `list` is the name of the list, such as `users`.
-    pub fn page(&self, list: &'static str) -> Result<Page> {
-        Page::new(list, self.limit, self.cursor.as_deref())
-    }
-
-    /// Returns the requested consistency.
-    pub fn read(&self) -> Read {
-        Read {
-            consistency: self.consistency,
-            min_index: self.min_index,
-        }
-    }
+list_query! {
+    /// Query parameters of a list without filters.
+    pub struct PageQuery {}
 }
 
 /// The requested page of a list.
