@@ -9,10 +9,12 @@ pub mod authenticate;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::api::response;
 use axum::body::Body;
 use axum::extract::{FromRef, FromRequest, FromRequestParts};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, Request, StatusCode, header};
+use axum::response::Response;
 use bytes::Bytes;
 use regent_raft::ReadError;
 use regent_state::operation::AuditedRequest;
@@ -136,6 +138,16 @@ impl ReadView {
     /// Returns the revision of the state.
     pub fn revision(&self) -> Revision {
         self.view.revision
+    }
+
+    /// Answers 200 with a body that describes this state.
+    pub fn json<T: Serialize>(&self, body: &T) -> Response {
+        response::json(StatusCode::OK, self.revision(), body)
+    }
+
+    /// Answers 200 with one record of this state, whose last change was at `changed`.
+    pub fn record<T: Serialize>(&self, changed: Revision, body: &T) -> Response {
+        response::record(StatusCode::OK, self.revision(), changed, body)
     }
 }
 

@@ -50,7 +50,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
         total,
         next_cursor,
     };
-    Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
+    Ok(snapshot.json(&body))
 }
 
 /// Get an agent
@@ -72,12 +72,7 @@ pub(super) async fn get(
         templates: gaps.templates.into_iter().cloned().collect(),
         folders: gaps.folders.into_iter().map(str::to_owned).collect(),
     });
-    Ok(response::record(
-        StatusCode::OK,
-        snapshot.revision(),
-        record.changed,
-        &body,
-    ))
+    Ok(snapshot.record(record.changed, &body))
 }
 
 /// Register an agent

@@ -75,7 +75,7 @@ pub(super) async fn get(
             .is_some_and(|home| snapshot.may(Permission::ExportHome(home))),
     });
     let body = describe(&monitor, &snapshot.view, problems);
-    Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
+    Ok(snapshot.json(&body))
 }
 
 /// Transfer the leadership

@@ -68,15 +68,11 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
     };
     let (records, total, next_cursor) = page.take(records, key);
     let commands = records.into_iter().map(|command| view(command)).collect();
-    Ok(response::json(
-        StatusCode::OK,
-        snapshot.revision(),
-        &api::CommandList {
-            commands,
-            total,
-            next_cursor,
-        },
-    ))
+    Ok(snapshot.json(&api::CommandList {
+        commands,
+        total,
+        next_cursor,
+    }))
 }
 
 /// Get a command
@@ -93,12 +89,7 @@ pub(super) async fn get(
     let snapshot = request.view(read).await?;
     let record = find::<record::Command>(snapshot.state(), &id)?;
     snapshot.authorize(Permission::ReadCommand(record))?;
-    Ok(response::record(
-        StatusCode::OK,
-        snapshot.revision(),
-        record.changed,
-        &view(record),
-    ))
+    Ok(snapshot.record(record.changed, &view(record)))
 }
 
 /// Query of [`send`].

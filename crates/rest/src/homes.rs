@@ -10,15 +10,15 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::Result;
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
-use regent_node::api::paging::{self, Page};
-use regent_node::api::query::{Consistency, Name, Query, Read};
+use regent_node::api::paging::{self};
+use regent_node::api::query::{Name, Query, Read};
 use regent_node::api::response;
 use regent_node::auth::caller::AuthenticatedCaller;
 use regent_node::request::{ReadRequest, WriteRequest};
 use regent_state::operation::HomePath;
 use regent_state::record::{self, HomeState};
 use regent_state::{Operation, Permission, State};
-use regent_types::{AgentId, HomeName, Revision, UserName, home as api};
+use regent_types::{AgentId, HomeName, UserName, home as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -93,7 +93,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListHomes>) -
         total,
         next_cursor,
     };
-    Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
+    Ok(snapshot.json(&body))
 }
 
 /// Get a home
@@ -113,12 +113,7 @@ pub(super) async fn get(
     let home = snapshot.state().find_home(&path)?;
     snapshot.authorize(Permission::ReadHome(home))?;
     let body = view_in(snapshot.state(), home);
-    Ok(response::record(
-        StatusCode::OK,
-        snapshot.revision(),
-        home.changed,
-        &body,
-    ))
+    Ok(snapshot.record(home.changed, &body))
 }
 
 /// Query of `DELETE /homes/{name}`.

@@ -59,15 +59,11 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
             view(lease, remaining.get(&lease.name).copied(), queue)
         })
         .collect();
-    Ok(response::json(
-        StatusCode::OK,
-        snapshot.revision(),
-        &api::LeaseList {
-            leases,
-            total,
-            next_cursor,
-        },
-    ))
+    Ok(snapshot.json(&api::LeaseList {
+        leases,
+        total,
+        next_cursor,
+    }))
 }
 
 /// Get a lease
@@ -90,12 +86,7 @@ pub(super) async fn get(
     let remaining = remaining(&request, &snapshot, std::slice::from_ref(&name)).await;
     let queue = snapshot.state().queue_of(&name);
     let body = view(record, remaining.get(&name).copied(), queue);
-    Ok(response::record(
-        StatusCode::OK,
-        snapshot.revision(),
-        Revision(record.token.0),
-        &body,
-    ))
+    Ok(snapshot.record(Revision(record.token.0), &body))
 }
 
 /// Acquire a lease

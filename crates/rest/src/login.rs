@@ -187,10 +187,5 @@ pub(super) async fn me(request: ReadRequest, Query(read): Query<Read>) -> Result
     let snapshot = request.view(read).await?;
     let name = snapshot.caller.user()?;
     let user = find::<record::User>(snapshot.state(), name)?;
-    Ok(response::record(
-        StatusCode::OK,
-        snapshot.revision(),
-        user.changed,
-        &users::view_with_disk(snapshot.state(), user),
-    ))
+    Ok(snapshot.record(user.changed, &users::view_with_disk(snapshot.state(), user)))
 }

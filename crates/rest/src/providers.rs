@@ -40,7 +40,7 @@ pub(super) async fn list(request: ReadRequest, Query(read): Query<Read>) -> Resu
     let body = api::IdentityProviderList {
         providers: providers.collect::<Result<_>>()?,
     };
-    Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
+    Ok(snapshot.json(&body))
 }
 
 /// Get an identity provider
@@ -57,11 +57,7 @@ pub(super) async fn get(
     let snapshot = request.view(read).await?;
     snapshot.authorize(Permission::ManageProviders)?;
     let record = find::<record::IdentityProvider>(snapshot.state(), &name)?;
-    Ok(response::json(
-        StatusCode::OK,
-        snapshot.revision(),
-        &view(record)?,
-    ))
+    Ok(snapshot.json(&view(record)?))
 }
 
 /// Create or replace an identity provider

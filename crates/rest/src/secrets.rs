@@ -1,19 +1,17 @@
 //! Serves `/secrets`. Invariant: no response contains a value, not even an error for its sender.
-
-use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result};
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
-use regent_node::api::paging::{self, Keys, Page};
-use regent_node::api::query::{Consistency, Name, Query, Read};
+use regent_node::api::paging::{self, Keys};
+use regent_node::api::query::{Name, Query};
 use regent_node::api::response;
 use regent_node::auth::caller::AuthenticatedCaller;
 use regent_node::request::{ReadRequest, WriteRequest};
 use regent_state::operation::SetSecret;
 use regent_state::record::{self, SecretOwner, SecretValue};
 use regent_state::{Operation, Permission, Rejection, State};
+use regent_types::SecretName;
 use regent_types::secret::{self as api, SecretScope};
-use regent_types::{Revision, SecretName};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -59,7 +57,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListQuery>) -
         total,
         next_cursor,
     };
-    Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
+    Ok(snapshot.json(&body))
 }
 
 /// Create or replace a secret

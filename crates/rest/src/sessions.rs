@@ -147,7 +147,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
         total,
         next_cursor,
     };
-    Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
+    Ok(snapshot.json(&body))
 }
 
 /// Get a session
@@ -182,12 +182,7 @@ pub(super) async fn get(
         body.program = Some(program(snapshot.state(), &snapshot.caller, record));
         body.next = next_action(&request.api, snapshot.state(), &snapshot.caller, record);
     }
-    Ok(response::record(
-        StatusCode::OK,
-        snapshot.revision(),
-        record.changed,
-        &body,
-    ))
+    Ok(snapshot.record(record.changed, &body))
 }
 
 /// Create a session

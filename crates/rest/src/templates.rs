@@ -88,15 +88,11 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
         .into_iter()
         .filter_map(|template| view_for_caller(&snapshot, template))
         .collect();
-    Ok(response::json(
-        StatusCode::OK,
-        snapshot.revision(),
-        &api::TemplateList {
-            templates,
-            total,
-            next_cursor,
-        },
-    ))
+    Ok(snapshot.json(&api::TemplateList {
+        templates,
+        total,
+        next_cursor,
+    }))
 }
 
 /// Get a template
@@ -114,12 +110,7 @@ pub(super) async fn get(
     let record = find_usable(snapshot.state(), &snapshot.caller, &name)?;
     let body = view_for_caller(&snapshot, record)
         .ok_or_else(|| ApiError::internal("the stored manifest cannot be parsed"))?;
-    Ok(response::record(
-        StatusCode::OK,
-        snapshot.revision(),
-        record.changed,
-        &body,
-    ))
+    Ok(snapshot.record(record.changed, &body))
 }
 
 /// Returns a template. Answers 404 also if the caller may not use it.

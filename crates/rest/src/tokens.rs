@@ -62,15 +62,11 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListTokens>) 
         ),
     };
     let tokens = records.into_iter().map(|token| view(token, state)).collect();
-    Ok(response::json(
-        StatusCode::OK,
-        snapshot.revision(),
-        &api::TokenList {
-            tokens,
-            total,
-            next_cursor,
-        },
-    ))
+    Ok(snapshot.json(&api::TokenList {
+        tokens,
+        total,
+        next_cursor,
+    }))
 }
 
 /// Create a token

@@ -41,15 +41,11 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
         .into_iter()
         .map(|user| view_with_disk(snapshot.state(), user))
         .collect();
-    Ok(response::json(
-        StatusCode::OK,
-        snapshot.revision(),
-        &api::UserList {
-            users,
-            total,
-            next_cursor,
-        },
-    ))
+    Ok(snapshot.json(&api::UserList {
+        users,
+        total,
+        next_cursor,
+    }))
 }
 
 /// Create a user
@@ -151,11 +147,7 @@ pub(super) async fn set_password(
 pub(super) async fn get_default_quota(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {
     let snapshot = request.view(read).await?;
     snapshot.authorize(Permission::ManageCluster)?;
-    Ok(response::json(
-        StatusCode::OK,
-        snapshot.revision(),
-        &view_quota(snapshot.state().default_quota()),
-    ))
+    Ok(snapshot.json(&view_quota(snapshot.state().default_quota())))
 }
 
 /// Set the default quota

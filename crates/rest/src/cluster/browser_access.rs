@@ -37,7 +37,7 @@ pub(crate) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
             "the cluster has no settings for browsers; see `regent cluster browser-access set --help`";
         return Err(ApiError::new(Code::WrongState, detail));
     };
-    Ok(response::json(StatusCode::OK, snapshot.revision(), &view(access)))
+    Ok(snapshot.json(&view(access)))
 }
 
 /// Set the access for browsers

@@ -29,9 +29,5 @@ pub(crate) async fn get(
     let snapshot = request.view(read).await?;
     snapshot.authorize(Permission::ReadMetricHistory)?;
     let samples = history.samples();
-    Ok(response::json(
-        StatusCode::OK,
-        snapshot.revision(),
-        &MetricHistory { samples },
-    ))
+    Ok(snapshot.json(&MetricHistory { samples }))
 }

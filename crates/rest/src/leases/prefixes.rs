@@ -29,7 +29,7 @@ pub(crate) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
         total,
         next_cursor,
     };
-    Ok(response::json(StatusCode::OK, snapshot.revision(), &body))
+    Ok(snapshot.json(&body))
 }
 
 /// Reserve a lease prefix

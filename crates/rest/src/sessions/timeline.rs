@@ -2,19 +2,16 @@
 //!
 //! Invariant: it shows nothing about an earlier session of the same name, which may have belonged to another user.
 
-use std::collections::VecDeque;
-
-use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::{Result, find};
 use regent_node::api::openapi::ReadProblems;
 use regent_node::api::query::{Name, Query, Read};
-use regent_node::api::response;
 use regent_node::request::ReadRequest;
 use regent_state::record::{Session, SessionState, Timestamp};
 use regent_state::{AnyRecord, Event, EventId, EventKind, Permission};
 use regent_types::observe::{Timeline, TimelineEntry};
 use regent_types::{Revision, SessionName};
+use std::collections::VecDeque;
 
 /// Number of the latest changes that are shown. A session that restarts adds several each time.
 const MAX_CHANGES: usize = 100;
@@ -36,11 +33,7 @@ pub(crate) async fn get(
     let start = EventId(Revision(session.id.0), 0);
     let events = snapshot.state().events().from(start).map(|(_, event)| &**event);
     let entries = entries(session, events);
-    Ok(response::json(
-        StatusCode::OK,
-        snapshot.revision(),
-        &Timeline { entries },
-    ))
+    Ok(snapshot.json(&Timeline { entries }))
 }
 
 /// Describes the events that concern a session. The record replaces the first and the last one if they are no longer stored.
