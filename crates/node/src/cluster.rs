@@ -13,7 +13,6 @@ use regent_raft::{ProposeError, ReadError};
 use regent_state::{Caller, Operation, Request, supported_level};
 use regent_types::{NodeId, Time};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::leader::client::LeaderClient;
 use crate::replica::{Node, Proposed, View};
@@ -176,17 +175,11 @@ impl ClusterHandle {
         join_all(requests).await.into_iter().flatten().collect()
     }
 
-    /// Reads until one read succeeds or `stop` is cancelled. Until then, the leader and the members that this node knows
+    /// Reads until one read succeeds. Until then, the leader and the members that this node knows
     /// may be outdated.
-    pub async fn confirm_first_read(self, stop: CancellationToken) {
-        let confirmed = async {
-            while self.read().await.is_err() {
-                tokio::time::sleep(FIRST_READ_INTERVAL).await;
-            }
-        };
-        tokio::select! {
-            () = confirmed => {}
-            () = stop.cancelled() => {}
+    pub async fn confirm_first_read(self) {
+        while self.read().await.is_err() {
+            tokio::time::sleep(FIRST_READ_INTERVAL).await;
         }
     }
 

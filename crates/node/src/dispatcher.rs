@@ -10,7 +10,6 @@ use std::time::Duration;
 use regent_state::record::{CommandState, RenewedBy, Subject};
 use regent_state::{AnyRecord, Event, EventKind, State};
 use regent_types::{AgentId, CandidateId, LeaseName, Principal};
-use tokio_util::sync::CancellationToken;
 
 use crate::agents::registry::ConnectionRegistry;
 use crate::agents::work_watch::WorkWatch;
@@ -18,20 +17,13 @@ use crate::event_cursor::{EventCursor, NewEvents};
 use crate::leases::waiters::LeaseWaiters;
 use crate::replica::Node;
 
-/// Dispatches events until `stop` is cancelled.
-pub async fn run(
-    node: Node,
-    registry: ConnectionRegistry,
-    waiters: LeaseWaiters,
-    work: WorkWatch,
-    stop: CancellationToken,
-) {
+/// Dispatches events for as long as the node runs.
+pub async fn run(node: Node, registry: ConnectionRegistry, waiters: LeaseWaiters, work: WorkWatch) {
     let mut applied = node.applied();
     let mut cursor = EventCursor::at_end_of(&node.view().state);
     loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            changed = applied.changed() => if changed.is_err() { return },
+        if applied.changed().await.is_err() {
+            return;
         }
         let Some(targets) = wake_targets(&mut cursor, &node.view().state, &work) else {
             registry.wake_all();

@@ -9,7 +9,6 @@ use regent_types::Time;
 use regent_types::cluster::MetricSample;
 use regent_types::session::SessionState;
 use tokio::time::{MissedTickBehavior, interval};
-use tokio_util::sync::CancellationToken;
 
 use crate::replica::Node;
 
@@ -37,15 +36,12 @@ impl MetricHistory {
     }
 }
 
-/// Takes samples until `stop` is cancelled.
-pub async fn run(history: MetricHistory, node: Node, stop: CancellationToken) {
+/// Takes samples at a fixed interval.
+pub async fn run(history: MetricHistory, node: Node) {
     let mut tick = interval(SAMPLE_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            _ = tick.tick() => {}
-        }
+        tick.tick().await;
         // A new cluster has no time yet.
         if node.view().state.cluster_id().is_some() {
             history.add(sample(&node));

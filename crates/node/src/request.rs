@@ -9,7 +9,6 @@ pub mod authenticate;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::api::response;
 use axum::body::Body;
 use axum::extract::{FromRef, FromRequest, FromRequestParts};
 use axum::http::request::Parts;
@@ -28,7 +27,7 @@ use tokio::time::Instant;
 
 use crate::api::error::{ApiError, Result, not_serving};
 use crate::api::query::{Consistency, Read};
-use crate::api::{Api, body, idempotency};
+use crate::api::{Api, body, idempotency, response};
 use crate::auth::caller::AuthenticatedCaller;
 use crate::replica::{Proposed, View};
 

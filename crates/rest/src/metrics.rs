@@ -23,7 +23,6 @@ use regent_node::request::authenticate::ClientAddress;
 use regent_raft::ClusterStatus;
 use regent_state::supported_level;
 use regent_types::cluster::Severity;
-use tokio_util::sync::CancellationToken;
 
 use crate::status::Monitor;
 use crate::status::tolerance::failure_tolerance;
@@ -61,15 +60,12 @@ pub fn install() -> Option<&'static PrometheusHandle> {
         .as_ref()
 }
 
-/// Moves recorded samples into their histograms until `stop` is cancelled. The recorder otherwise keeps each sample until
+/// Moves recorded samples into their histograms. The recorder otherwise keeps each sample until
 /// the next scrape, so a node that is never scraped would grow with every request.
-pub async fn run_upkeep(stop: CancellationToken) {
+pub async fn run_upkeep() {
     let Some(handle) = install() else { return };
-    while stop
-        .run_until_cancelled(tokio::time::sleep(UPKEEP_INTERVAL))
-        .await
-        .is_some()
-    {
+    loop {
+        tokio::time::sleep(UPKEEP_INTERVAL).await;
         handle.run_upkeep();
     }
 }

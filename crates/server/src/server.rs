@@ -185,30 +185,22 @@ impl Server {
         let tasks = TaskTracker::new();
         let members = MembershipReconciler::new(cluster.clone(), node_info.clone(), options.clone());
         // Boxed, so that tokio's code for a task is compiled once and not for each of these futures.
-        tasks.spawn(members.run(stop.clone()).boxed());
-        tasks.spawn(node_info_cache::run(node_info, node.clone(), leader, stop.clone()).boxed());
-        tasks.spawn(regent_rest::metrics::run_upkeep(stop.clone()).boxed());
-        tasks.spawn(metric_history::run(history, node.clone(), stop.clone()).boxed());
-        tasks.spawn(bootstrap::run(cluster.clone(), options.clone(), stop.clone()).boxed());
-        tasks.spawn(service::run(leader_service.clone(), node.clone(), stop.clone()).boxed());
-        tasks.spawn(
-            dispatcher::run(
-                node.clone(),
-                registry.clone(),
-                waiters.clone(),
-                work_watch,
-                stop.clone(),
-            )
-            .boxed(),
-        );
-        tasks.spawn(waiters::run(waiters, stop.clone()).boxed());
-        tasks.spawn(client_checks::run(streams.clone(), stop.clone()).boxed());
-        tasks.spawn(gateway::quorum_watch::run(gateway.clone(), stop.clone()).boxed());
-        tasks.spawn(gateway::orphaned_connections::run(gateway.clone(), stop.clone()).boxed());
-        tasks.spawn(timers::run(cluster.clone(), streams.broker, leader_service, stop.clone()).boxed());
-        tasks.spawn(timers::time::run(cluster.clone(), stop.clone()).boxed());
         let until_stopped =
             |task: BoxFuture<'static, ()>| tasks.spawn(stop.clone().run_until_cancelled_owned(task));
+        // A task that gets `stop` finishes its current step first.
+        tasks.spawn(members.run(stop.clone()).boxed());
+        until_stopped(node_info_cache::run(node_info, node.clone(), leader).boxed());
+        until_stopped(regent_rest::metrics::run_upkeep().boxed());
+        until_stopped(metric_history::run(history, node.clone()).boxed());
+        until_stopped(bootstrap::run(cluster.clone(), options.clone()).boxed());
+        until_stopped(service::run(leader_service.clone(), node.clone()).boxed());
+        until_stopped(dispatcher::run(node.clone(), registry.clone(), waiters.clone(), work_watch).boxed());
+        until_stopped(waiters::run(waiters).boxed());
+        until_stopped(client_checks::run(streams.clone()).boxed());
+        until_stopped(gateway::quorum_watch::run(gateway.clone()).boxed());
+        until_stopped(gateway::orphaned_connections::run(gateway.clone()).boxed());
+        tasks.spawn(timers::run(cluster.clone(), streams.broker, leader_service, stop.clone()).boxed());
+        until_stopped(timers::time::run(cluster.clone()).boxed());
         until_stopped(regent_save_stores::upkeep::run(cluster.clone(), home_store, problems.clone()).boxed());
         until_stopped(status::run(monitor, providers).boxed());
         if options.memory.is_none() {
@@ -239,9 +231,9 @@ impl Server {
             tasks.spawn(log.run(node.clone(), problems, stop.clone()).boxed());
         }
         if let Some(credentials) = options.tls.clone() {
-            tasks.spawn(credentials.follow(stop.clone()).boxed());
+            until_stopped(credentials.follow().boxed());
         }
-        tasks.spawn(cluster.confirm_first_read(stop.clone()).boxed());
+        until_stopped(cluster.confirm_first_read().boxed());
         tasks.close();
 
         let service = Arc::new(regent_rest::HttpService::new(services));

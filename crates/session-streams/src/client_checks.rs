@@ -6,7 +6,6 @@ use regent_node::event_cursor::{EventCursor, NewEvents};
 use regent_state::operation::SessionAccess;
 use regent_state::{AnyRecord, EventKind};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
-use tokio_util::sync::CancellationToken;
 
 use crate::Streams;
 
@@ -21,13 +20,12 @@ const ELECTION_TIMEOUTS: u32 = 4;
 /// Age in milliseconds up to which an event of another node covers accesses through this one. A restart replays older ones.
 const MAX_EVENT_DELAY_MS: u64 = 5_000;
 
-/// Checks the clients until `stop` is cancelled.
-pub async fn run(streams: Streams, stop: CancellationToken) {
+/// Checks the clients for as long as the node runs.
+pub async fn run(streams: Streams) {
     tokio::select! {
         () = check_periodically(&streams) => {}
         () = follow_sessions(&streams) => {}
         () = watch_leader(&streams) => {}
-        () = stop.cancelled() => {}
     }
 }
 

@@ -22,7 +22,6 @@ use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 
 use crate::authority::{Authority, RENEWED_DAYS};
 use crate::files::{self, FileContents, Files};
@@ -286,15 +285,14 @@ impl Credentials {
         self.check_requested.notify_one();
     }
 
-    /// Reloads changed files until `stop` is cancelled. Checks regularly and on [`Credentials::reload_now`].
-    pub async fn follow(self: Arc<Self>, stop: CancellationToken) {
+    /// Reloads changed files. Checks regularly and on [`Credentials::reload_now`].
+    pub async fn follow(self: Arc<Self>) {
         let mut own = ReloadLog::new(&self.files.cert);
         loop {
             own.warn_before_expiry(self.current.load().subject.not_after);
             let requested = tokio::select! {
                 () = tokio::time::sleep(FILE_CHECK_INTERVAL) => false,
                 () = self.check_requested.notified() => true,
-                () = stop.cancelled() => return,
             };
             let this = self.clone();
             // An error means that the tokio runtime is shutting down.

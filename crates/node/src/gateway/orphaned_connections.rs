@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use regent_state::{Operation, State};
 use regent_types::{AgentId, Epoch, NodeId, ReplicaName};
-use tokio_util::sync::CancellationToken;
 
 use super::Gateway;
 
@@ -24,14 +23,11 @@ const MAX_ENDED: usize = 256;
 
 type ConnectionKey = (AgentId, ReplicaName, Epoch);
 
-/// Runs until `stop` is cancelled.
-pub async fn run(gateway: Arc<Gateway>, stop: CancellationToken) {
+/// Ends each connection that two sweeps in a row find without a socket.
+pub async fn run(gateway: Arc<Gateway>) {
     let mut previous = BTreeSet::new();
     loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(SWEEP_INTERVAL) => {}
-        }
+        tokio::time::sleep(SWEEP_INTERVAL).await;
         let view = gateway.api.node().view();
         let here = |agent: &AgentId, epoch| gateway.registry.is_here(agent, epoch);
         let found = without_socket(&view.state, gateway.api.id(), here);

@@ -11,8 +11,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio_util::sync::CancellationToken;
-
 use super::Gateway;
 
 /// Confirmations attempted per quorum timeout, so that one or two may fail.
@@ -26,15 +24,14 @@ pub(super) fn quorum_timeout(stale_after: Duration) -> Duration {
     (stale_after / 3).max(ELECTION_TIME.min(stale_after / 2))
 }
 
-/// Monitors the quorum while the node holds agents, until `stop` is cancelled.
-pub async fn run(gateway: Arc<Gateway>, stop: CancellationToken) {
+/// Monitors the quorum while the node holds agents.
+pub async fn run(gateway: Arc<Gateway>) {
     let timeout = quorum_timeout(gateway.api.options().stale_after);
     let interval = timeout / ATTEMPTS_PER_TIMEOUT;
     let mut count = gateway.registry.count();
     loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            held = count.wait_for(|count| *count > 0) => if held.is_err() { return },
+        if count.wait_for(|count| *count > 0).await.is_err() {
+            return;
         }
         // Nothing confirmed the quorum while the node held no agents, so older silence does not count.
         let watching_since = tokio::time::Instant::now();
@@ -59,18 +56,12 @@ pub async fn run(gateway: Arc<Gateway>, stop: CancellationToken) {
                     .close_all("this node has lost the quorum; connect to another node");
                 metrics::counter!("regent_agent_connections_drained_total").increment(closed);
             }
-            let confirm = async {
-                if unconfirmed_for(&gateway, watching_since) > interval
-                    && let Err(error) = gateway.keepalives.confirm(interval * 2).await
-                {
-                    tracing::debug!(%error, "failed to confirm the quorum; retrying");
-                }
-                tokio::time::sleep(interval).await;
-            };
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = confirm => {}
+            if unconfirmed_for(&gateway, watching_since) > interval
+                && let Err(error) = gateway.keepalives.confirm(interval * 2).await
+            {
+                tracing::debug!(%error, "failed to confirm the quorum; retrying");
             }
+            tokio::time::sleep(interval).await;
         }
     }
 }

@@ -19,7 +19,6 @@ use regent_state::{Caller, Leadership, Operation, Rejection, Request};
 use regent_types::{AgentId, FencingToken, LeaseName, NodeId, SessionName};
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use super::activity::SessionActivity;
 use super::protocol::LeaderResponse;
@@ -208,8 +207,8 @@ impl LeaderService {
     }
 }
 
-/// Expires leases while this node leads, until `stop` is cancelled.
-pub async fn run(leader: Arc<LeaderService>, node: Node, stop: CancellationToken) {
+/// Expires leases while this node leads.
+pub async fn run(leader: Arc<LeaderService>, node: Node) {
     let mut leadership = node.leadership();
     let mut applied = node.applied();
     let mut last_resync = Instant::now();
@@ -229,7 +228,6 @@ pub async fn run(leader: Arc<LeaderService>, node: Node, stop: CancellationToken
             sleep = next.min(QUORUM_CHECK_INTERVAL);
         }
         tokio::select! {
-            () = stop.cancelled() => return,
             changed = leadership.changed() => if changed.is_err() { return },
             changed = applied.changed(), if own.is_some() => if changed.is_err() { return },
             () = leader.deadline_moved.notified() => {}

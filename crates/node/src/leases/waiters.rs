@@ -346,7 +346,6 @@ impl LeaseWaiters {
             tokio::select! {
                 () = changed => {}
                 () = tokio::time::sleep_until(deadline.min(Instant::now() + DISCONNECTED_AFTER)) => {}
-                () = stop.cancelled() => {}
             }
         }
     }
@@ -468,15 +467,14 @@ impl Drop for WaiterGuard {
     }
 }
 
-/// Sends heartbeats while there are waiters, and withdraws candidates without one, until `stop` is cancelled.
-pub async fn run(waiters: LeaseWaiters, stop: CancellationToken) {
+/// Sends heartbeats while there are waiters, and withdraws candidates without one.
+pub async fn run(waiters: LeaseWaiters) {
     let mut count = waiters.inner.count.subscribe();
     let mut last_sweep = Instant::now();
     let mut abandoned = BTreeSet::new();
     loop {
         if *count.borrow() == 0 {
             tokio::select! {
-                () = stop.cancelled() => return,
                 changed = count.wait_for(|count| *count > 0) => if changed.is_err() { return },
                 // A campaign may be applied after its waiter has gone.
                 () = tokio::time::sleep(SWEEP_INTERVAL) => {}
@@ -497,10 +495,7 @@ pub async fn run(waiters: LeaseWaiters, stop: CancellationToken) {
             last_sweep = Instant::now();
             abandoned = waiters.sweep(&abandoned);
         }
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(HEARTBEAT_INTERVAL) => {}
-        }
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
 }
 

@@ -11,7 +11,6 @@ use regent_state::operation::InitCluster;
 use regent_state::{Caller, Operation, Rejection, Request};
 use regent_types::UserName;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::auth::passwords;
 use crate::cluster::ClusterHandle;
@@ -26,15 +25,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Interval of the warning that no node has credentials.
 const WARNING_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Runs until the cluster is initialised, by this node or another, or `stop` is cancelled.
-pub async fn run(cluster: ClusterHandle, options: Arc<Options>, stop: CancellationToken) {
-    tokio::select! {
-        () = stop.cancelled() => {}
-        () = initialise(&cluster, &options) => {}
-    }
-}
-
-async fn initialise(cluster: &ClusterHandle, options: &Options) {
+/// Runs until the cluster is initialised, by this node or another.
+pub async fn run(cluster: ClusterHandle, options: Arc<Options>) {
     let node = cluster.node();
     let mut last_warning = Instant::now();
     let mut password_hash = None;

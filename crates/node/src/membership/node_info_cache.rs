@@ -8,7 +8,6 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use regent_types::NodeId;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::leader::client::LeaderClient;
 use crate::leader::node_info::NodeInfo;
@@ -52,8 +51,8 @@ impl NodeInfoCache {
     }
 }
 
-/// Polls the reachable members until `stop` is cancelled.
-pub async fn run(cache: NodeInfoCache, node: Node, client: LeaderClient, stop: CancellationToken) {
+/// Polls the reachable members.
+pub async fn run(cache: NodeInfoCache, node: Node, client: LeaderClient) {
     loop {
         let status = node.status();
         let members: Vec<NodeId> = status.members.iter().map(|member| member.id).collect();
@@ -64,9 +63,6 @@ pub async fn run(cache: NodeInfoCache, node: Node, client: LeaderClient, stop: C
         let requests = due.map(|member| async { Some((member.id, client.node_info(member.id).await?)) });
         let received = join_all(requests).await;
         cache.update(received.into_iter().flatten(), &members);
-        tokio::select! {
-            () = stop.cancelled() => return,
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
-        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

@@ -5,20 +5,16 @@ use std::time::Duration;
 use regent_node::cluster::ClusterHandle;
 use regent_state::Operation;
 use tokio::time::{MissedTickBehavior, interval};
-use tokio_util::sync::CancellationToken;
 
 /// Interval between checks. After a restart of all nodes, an expired token may be accepted for this long.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Runs until `stop` is cancelled. Corrects the time only while this node leads.
-pub(crate) async fn run(cluster: ClusterHandle, stop: CancellationToken) {
+/// Corrects the time while this node leads.
+pub(crate) async fn run(cluster: ClusterHandle) {
     let mut tick = interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            _ = tick.tick() => {}
-        }
+        tick.tick().await;
         let Some(offset_ms) = cluster.node().time_correction() else {
             continue;
         };
