@@ -1,7 +1,6 @@
 //! Configuration of an agent.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -28,7 +27,8 @@ pub const HOST_TIMEOUT: Duration = Duration::from_mins(1);
 const MIN_RECOMMENDED_TTL: Duration = Duration::from_secs(3);
 
 /// Configuration of an agent.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Options(agent {agent_id} in {data:?}, ..)")]
 pub struct Options {
     /// Id of the agent.
     pub agent_id: AgentId,
@@ -118,17 +118,6 @@ impl Options {
                 grace_ms: millis(grace),
             }),
         })
-    }
-}
-
-impl fmt::Debug for Options {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Options")
-            .field("agent_id", &self.agent_id)
-            .field("servers", &self.servers)
-            .field("replica", &self.replica)
-            .field("data", &self.data)
-            .finish_non_exhaustive()
     }
 }
 

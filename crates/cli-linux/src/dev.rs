@@ -11,8 +11,6 @@ mod files;
 mod homes;
 mod ports;
 mod sandbox;
-
-use std::collections::BTreeMap;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -21,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use regent_client::Client;
-use regent_types::agent::{AgentStatus, Capacity, RegisterAgent};
+use regent_types::agent::{AgentStatus, RegisterAgent};
 use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, NodeId};
 use tokio::time::Instant;
@@ -240,18 +238,8 @@ async fn start(
         let token_file = folder.agent_token(agent.as_str());
         if !token_file.exists() {
             let register = RegisterAgent {
-                agent_id: agent.clone(),
                 platform: args.runtime.as_str().to_owned(),
-                region: String::new(),
-                capacity: Capacity::default(),
-                labels: BTreeMap::new(),
-                folders: Vec::new(),
-                allowed_users: None,
-                allowed_groups: None,
-                allow_all: false,
-                senders: None,
-                metadata: serde_json::Value::Null,
-                capabilities: None,
+                ..RegisterAgent::new(agent.clone())
             };
             client
                 .register_agent(&register)

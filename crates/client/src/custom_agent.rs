@@ -9,7 +9,6 @@
 mod runs;
 mod term;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +35,8 @@ use crate::{Client, Error};
 /// # Ok(())
 /// # }
 /// ```
+#[derive(derive_more::Debug)]
+#[debug("CustomAgent({}, {:?})", settings.id, handlers.keys())]
 pub struct CustomAgent {
     settings: Settings,
     handlers: Handlers,
@@ -91,14 +92,5 @@ impl CustomAgent {
         loop {
             Term::new(&self.settings, &self.handlers).run().await?;
         }
-    }
-}
-
-impl fmt::Debug for CustomAgent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CustomAgent")
-            .field("id", &self.settings.id)
-            .field("actions", &self.handlers.keys())
-            .finish_non_exhaustive()
     }
 }

@@ -2,7 +2,6 @@
 //!
 //! Invariant: connections to this machine never use a proxy, because it would see the caller's token.
 
-use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +25,10 @@ pub struct Proxies {
 }
 
 /// An HTTP proxy.
-#[derive(Clone)]
+/// Writes the URL without user name and password.
+#[derive(Clone, derive_more::Display, derive_more::Debug)]
+#[display("{}", uri.to_string().trim_end_matches('/'))]
+#[debug("Proxy({self})")]
 pub struct Proxy {
     /// Value of the environment variable, including user name and password.
     given: String,
@@ -143,19 +145,6 @@ impl Proxy {
         }
         let opened = crate::open(tunnel, address).await;
         opened.map_err(|error| io::Error::new(error.kind(), format!("proxy {self}: {error}")))
-    }
-}
-
-/// Writes the URL without user name and password.
-impl fmt::Display for Proxy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.uri.to_string().trim_end_matches('/'))
-    }
-}
-
-impl fmt::Debug for Proxy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Proxy({self})")
     }
 }
 

@@ -5,7 +5,6 @@
 //! Invariant: a pid is valid only together with the start time of its process. The start time is compared
 //! after opening the pidfd, so a process that reuses the pid is never watched or killed.
 
-use std::fmt;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::str::FromStr;
@@ -23,7 +22,8 @@ use tokio::io::unix::AsyncFd;
 const POLL_WITHOUT_PIDFD: Duration = Duration::from_millis(200);
 
 /// Identifies a process since the last boot by its pid and start time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("{pid}:{start}")]
 pub struct ProcessId {
     /// Process id.
     pub pid: u32,
@@ -78,12 +78,6 @@ impl ProcessId {
         };
         // Comparing the start time now proves that the pidfd refers to the right process.
         Ok(self.check()?.then_some(ProcessHandle { process: self, pidfd }))
-    }
-}
-
-impl fmt::Display for ProcessId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.pid, self.start)
     }
 }
 

@@ -4,7 +4,6 @@
 //! can rely on them.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
@@ -27,6 +26,8 @@ pub const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(10);
 pub const DEFAULT_STALE_AFTER: Duration = Duration::from_secs(30);
 
 /// Options of a node.
+#[derive(derive_more::Debug)]
+#[debug("Options(node {node} in {data:?}, ..)")]
 pub struct Options {
     /// Id of this node. Must be in `members` at the first start.
     pub node: NodeId,
@@ -271,21 +272,6 @@ pub fn millis(duration: Duration) -> u64 {
 }
 
 // Not derived, because three of the fields are secrets.
-impl fmt::Debug for Options {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Options")
-            .field("node", &self.node)
-            .field("data", &self.data)
-            .field("http", &self.http)
-            .field("peer", &self.peer)
-            .field("members", &self.members)
-            .field("heartbeat", &self.heartbeat)
-            .field("stale_after", &self.stale_after)
-            .field("dev", &self.dev)
-            .finish_non_exhaustive()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

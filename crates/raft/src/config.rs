@@ -3,8 +3,6 @@
 //! Defines the address of a member (`Member`), and lists every openraft setting that differs from its default, with the reason. The rest of
 //! the crate uses the type aliases below instead of openraft's generics.
 
-use std::fmt;
-
 use regent_types::NodeId;
 use regent_types::consensus::{Installation, Leadership};
 use serde::{Deserialize, Serialize};
@@ -49,18 +47,13 @@ pub(crate) fn leadership_of(log_id: &LogId) -> Leadership {
 }
 
 /// Addresses of a cluster member.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
+#[display("{peer}")]
 pub(crate) struct Member {
     /// `host:port` of the peer transport.
     pub(crate) peer: String,
     /// Base address of the public HTTP API.
     pub(crate) http: String,
-}
-
-impl fmt::Display for Member {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.peer)
-    }
 }
 
 /// Decides when a snapshot is taken and how many log entries are kept.

@@ -1,7 +1,6 @@
 //! Settings that a node is started with.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -74,7 +73,8 @@ impl Storage {
 pub const MIN_SECRET_BYTES: usize = 16;
 
 /// Secret that every member must prove to know when it connects. Never sent and never logged.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("ClusterSecret(..)")]
 pub struct ClusterSecret(Arc<[u8]>);
 
 /// Returned if a cluster secret has fewer than [`MIN_SECRET_BYTES`] bytes.
@@ -94,12 +94,6 @@ impl ClusterSecret {
 
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.0
-    }
-}
-
-impl fmt::Debug for ClusterSecret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ClusterSecret(..)")
     }
 }
 

@@ -5,8 +5,6 @@
 //!
 //! Invariant: a set is installed whole or not at all. Any entry but the next part drops an incomplete set.
 
-use std::fmt;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -14,7 +12,9 @@ use serde::{Deserialize, Serialize};
 pub(crate) const MAX_PART_BYTES: usize = 256 * 1024;
 
 /// The data of a log entry: an encoded change set, or a piece of one.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Display, derive_more::Debug)]
+#[display("part {number}/{count} of set {set:016x}, {} bytes", body.len())]
+#[debug("{self}")]
 pub(crate) struct Part {
     /// Hash of the whole set.
     pub(crate) set: u64,
@@ -38,25 +38,7 @@ impl Part {
     }
 }
 
-impl fmt::Display for Part {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            set,
-            number,
-            count,
-            body,
-        } = self;
-        write!(f, "part {number}/{count} of set {set:016x}, {} bytes", body.len())
-    }
-}
-
 // openraft logs entries at debug level, and the body may contain secrets.
-impl fmt::Debug for Part {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
-    }
-}
-
 /// Returns the parts of the change set with the hash `set`.
 pub(crate) fn split(set: u64, changes: Bytes) -> impl Iterator<Item = Part> {
     split_at(

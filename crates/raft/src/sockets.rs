@@ -45,6 +45,8 @@ pub trait Port: Send + 'static {
 }
 
 /// The two halves of a connection. Written data is sent immediately.
+#[derive(derive_more::Debug)]
+#[debug("Stream(..)")]
 pub struct Stream {
     /// Receives data from the other side.
     pub reader: Box<dyn AsyncRead + Send + Unpin>,
@@ -53,12 +55,6 @@ pub struct Stream {
     /// Node id in the peer's certificate. `None` only without TLS: a TLS peer without a node certificate is
     /// rejected.
     pub certified_node: Option<NodeId>,
-}
-
-impl fmt::Debug for Stream {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Stream").finish_non_exhaustive()
-    }
 }
 
 impl Stream {

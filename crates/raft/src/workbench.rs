@@ -21,15 +21,10 @@ use crate::state::State;
 const NODE: u64 = 1;
 
 /// An open log.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Workbench(..)")]
 pub struct Workbench {
     log: Log,
-}
-
-impl std::fmt::Debug for Workbench {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Workbench").finish_non_exhaustive()
-    }
 }
 
 /// Contents of a log.

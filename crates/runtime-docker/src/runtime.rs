@@ -33,18 +33,12 @@ use crate::options::DockerOptions;
 use crate::{events, exclusive, helper_containers};
 
 /// Runs sessions as containers. Must be used within a tokio runtime.
+#[derive(derive_more::Debug)]
+#[debug("DockerRuntime({runtime_id})")]
 pub struct DockerRuntime {
     backend: Arc<Backend>,
     runtime_id: String,
     _stop_following: DropGuard,
-}
-
-impl std::fmt::Debug for DockerRuntime {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("DockerRuntime")
-            .field("runtime_id", &self.runtime_id)
-            .finish_non_exhaustive()
-    }
 }
 
 impl DockerRuntime {
@@ -286,11 +280,11 @@ impl Runtime for DockerRuntime {
     }
 
     async fn close(&self) {
-        *self.backend.is_closed.write().await = true
+        *self.backend.is_closed.write().await = true;
     }
 
     async fn start(&self, spec: &StartSpec) -> Result<Observed, RuntimeError> {
-        self.backend.start(spec).await
+        Box::pin(self.backend.start(spec)).await
     }
 
     async fn stop(&self, session: &SessionRef, grace: Duration) -> Result<(), RuntimeError> {
@@ -331,11 +325,11 @@ impl Runtime for DockerRuntime {
     }
 
     async fn wake(&self, session: &SessionRef) -> Result<Observed, RuntimeError> {
-        self.backend.wake(session).await
+        Box::pin(self.backend.wake(session)).await
     }
 
     async fn list(&self) -> Result<Vec<Observed>, RuntimeError> {
-        self.backend.list().await
+        Box::pin(self.backend.list()).await
     }
 
     async fn open(

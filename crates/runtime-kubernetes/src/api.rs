@@ -131,20 +131,13 @@ pub(crate) fn drop_managed_fields(object: &mut DynamicObject) {
 }
 
 /// Client for one namespace.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("NamespaceClient({namespace})")]
 pub(crate) struct NamespaceClient {
     client: Client,
     /// Client for streams, which may be silent for any time: forwarded ports, logs and programs.
     streams: Client,
     pub(crate) namespace: String,
-}
-
-impl std::fmt::Debug for NamespaceClient {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("NamespaceClient")
-            .field("namespace", &self.namespace)
-            .finish_non_exhaustive()
-    }
 }
 
 impl NamespaceClient {

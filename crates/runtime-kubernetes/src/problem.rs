@@ -13,23 +13,21 @@ pub(crate) struct Problem {
     message: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum ProblemKind {
     /// No node can run the pod.
+    #[display("unschedulable")]
     Unschedulable,
-    ImagePull {
-        image: String,
-    },
+    #[display("cannot pull image {image:?}")]
+    ImagePull { image: String },
     /// The program does not exist in the image or cannot be executed.
+    #[display("cannot execute the program")]
     ProgramNotExecutable,
-    InitContainerFailed {
-        name: String,
-        exit: Exit,
-    },
+    #[display("init container {name} {exit}")]
+    InitContainerFailed { name: String, exit: Exit },
     /// Any other reason for which the kubelet keeps a container waiting, such as `CreateContainerConfigError`.
-    Waiting {
-        reason: String,
-    },
+    #[display("{reason}")]
+    Waiting { reason: String },
 }
 
 impl Problem {
@@ -44,18 +42,6 @@ impl Problem {
 
     pub(crate) fn is_image_pull(&self) -> bool {
         matches!(self.kind, ProblemKind::ImagePull { .. })
-    }
-}
-
-impl fmt::Display for ProblemKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unschedulable => f.write_str("unschedulable"),
-            Self::ImagePull { image } => write!(f, "cannot pull image {image:?}"),
-            Self::ProgramNotExecutable => f.write_str("cannot execute the program"),
-            Self::InitContainerFailed { name, exit } => write!(f, "init container {name} {exit}"),
-            Self::Waiting { reason } => f.write_str(reason),
-        }
     }
 }
 

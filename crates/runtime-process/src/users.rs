@@ -5,7 +5,6 @@
 //! machine from assigning it. Invariant: two users with files in one data folder never share an id.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::fs;
 use std::io;
 use std::os::unix::fs::{MetadataExt as _, chown, symlink};
@@ -23,8 +22,9 @@ use crate::layout::{Layout, lock_folder, private_folder};
 const CLAIMS: &str = "/run/regent-users";
 
 /// Inclusive range of user ids for sessions. The last one is reserved for the test of the sandbox.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(try_from = "String", into = "String")]
+#[display("{first}-{last}")]
 pub struct UserIds {
     first: u32,
     last: u32,
@@ -44,12 +44,6 @@ impl Default for UserIds {
             first: 70_000,
             last: 99_999,
         }
-    }
-}
-
-impl fmt::Display for UserIds {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.first, self.last)
     }
 }
 

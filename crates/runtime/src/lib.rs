@@ -18,7 +18,6 @@
 //!
 //! `tests/support/conformance` tests these rules for any runtime. The crate `linux` has the tools for implementing them.
 
-use std::fmt;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -27,7 +26,6 @@ use regent_linux::deadlines::Deadlines;
 use regent_stream::BoxedDuplex;
 use regent_types::agent::Isolation;
 use regent_types::observe::SessionUsage;
-use regent_types::problem::quoted;
 use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::{ClusterId, FencingToken, HomeId, Revision, SessionName};
 use serde::{Deserialize, Serialize};
@@ -65,8 +63,11 @@ pub use spec::{
 };
 
 /// Backend that runs an agent's sessions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display,
+)]
 #[serde(rename_all = "lowercase")]
+#[display("{}", self.as_str())]
 pub enum RuntimeKind {
     /// Processes on this machine.
     Process,
@@ -84,28 +85,6 @@ impl RuntimeKind {
             Self::Docker => "docker",
             Self::Kubernetes => "kubernetes",
         }
-    }
-}
-
-impl fmt::Display for RuntimeKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
-impl std::str::FromStr for RuntimeKind {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        [Self::Process, Self::Docker, Self::Kubernetes]
-            .into_iter()
-            .find(|kind| kind.as_str() == text)
-            .ok_or_else(|| {
-                format!(
-                    "unknown runtime {}; use process, docker or kubernetes",
-                    quoted(text)
-                )
-            })
     }
 }
 

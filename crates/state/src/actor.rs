@@ -1,7 +1,5 @@
 //! The authenticated caller of an operation.
 
-use std::fmt;
-
 use regent_types::{NodeId, Principal, TokenId};
 
 use crate::record::Role;
@@ -18,10 +16,12 @@ pub struct Identity {
 }
 
 /// The authenticated caller of an operation.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum Actor {
+    #[display("{}", _0.principal)]
     Client(Identity),
     /// The cluster itself: a gateway or a periodic task of the leader.
+    #[display("system")]
     Node(NodeId),
 }
 
@@ -37,14 +37,5 @@ impl Actor {
     /// Returns the user or agent.
     pub(crate) fn principal(&self) -> Option<Principal> {
         self.client().map(|client| client.principal.clone())
-    }
-}
-
-impl fmt::Display for Actor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Client(client) => client.principal.fmt(f),
-            Self::Node(_) => f.write_str("system"),
-        }
     }
 }

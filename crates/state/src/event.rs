@@ -3,8 +3,6 @@
 //! Change sets carry the events, so they have the same ids everywhere, and a client can resume its watch on any node. The node's
 //! own components (dispatcher, reconcilers) learn from them what has changed. Old events are dropped locally.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use regent_types::command::CommandStatus;
@@ -15,7 +13,10 @@ use crate::store::tables::{AnyRecord, EventKind};
 use crate::time::Timestamp;
 
 /// Id of an event: the revision of its operation, and its number within that revision from 0.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, derive_more::Display,
+)]
+#[display("{_0}.{_1}")]
 pub struct EventId(pub Revision, pub u32);
 
 impl EventId {
@@ -26,12 +27,6 @@ impl EventId {
             Some(n) => Self(self.0, n),
             None => Self(Revision(self.0.0.saturating_add(1)), 0),
         }
-    }
-}
-
-impl fmt::Display for EventId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.0, self.1)
     }
 }
 

@@ -5,7 +5,6 @@
 //! certificate is signed by the CA, has not expired and names this node. If new files are invalid, the old
 //! credentials stay in use. Established connections keep the credentials they started with.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -48,6 +47,8 @@ pub enum HttpClientAuth {
 }
 
 /// Certificate, key and CA of a node, with the TLS configurations made from them.
+#[derive(derive_more::Debug)]
+#[debug("Credentials({files:?}, ..)")]
 pub struct Credentials {
     files: Files,
     node: NodeId,
@@ -109,16 +110,6 @@ struct LoadedCredentials {
     subject: Subject,
     /// Expiry of the CA that lasts longest. Nodes ignore it, but browsers and most other clients do not.
     ca_not_after: i64,
-}
-
-impl fmt::Debug for Credentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Credentials")
-            .field("files", &self.files)
-            .field("node", &self.node)
-            .field("http_clients", &self.http_clients)
-            .finish_non_exhaustive()
-    }
 }
 
 impl Credentials {

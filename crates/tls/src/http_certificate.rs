@@ -5,7 +5,6 @@
 //! Invariant: names that the node's own certificate lists keep that certificate. A second certificate with a wildcard
 //! must not disconnect agents.
 
-use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -19,15 +18,11 @@ use crate::names::{DnsNames, Subject};
 use crate::{Error, provider, unix_time};
 
 /// A parsed certificate for browsers, with its key.
+#[derive(derive_more::Debug)]
+#[debug("{subject:?}")]
 pub struct BrowserCertificate {
     key: Arc<CertifiedKey>,
     subject: Subject,
-}
-
-impl fmt::Debug for BrowserCertificate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.subject.fmt(f)
-    }
 }
 
 impl BrowserCertificate {

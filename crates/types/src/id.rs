@@ -357,7 +357,8 @@ number_id!(
 
 /// Id of one start of a session, written as `SESSION-REVISION`. It is never reused, and a later start has a greater id,
 /// also if it belongs to another session or follows a restore.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, derive_more::Display)]
+#[display("{session}-{revision}")]
 pub struct StartId {
     /// Revision of the entry that started the session. The program gets it as its fencing token.
     pub revision: Revision,
@@ -372,12 +373,6 @@ impl StartId {
             revision: Revision(revision),
             session: SessionId(session),
         }
-    }
-}
-
-impl fmt::Display for StartId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.session, self.revision)
     }
 }
 
@@ -462,21 +457,16 @@ impl LeaseName {
 }
 
 /// An authenticated caller: a user or an agent.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Display,
+)]
 pub enum Principal {
     /// Caller with the token of a user.
+    #[display("user:{_0}")]
     User(UserName),
     /// Agent with its own token.
+    #[display("agent:{_0}")]
     Agent(AgentId),
-}
-
-impl fmt::Display for Principal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::User(name) => write!(f, "user:{name}"),
-            Self::Agent(id) => write!(f, "agent:{id}"),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -3,7 +3,6 @@
 //! A reference becomes part of URLs of the Docker engine. A valid one has no empty, `.` or `..` segment and no character
 //! with a meaning in a URL's path, so it cannot select another resource of the engine.
 
-use std::fmt;
 use std::net::Ipv6Addr;
 use std::str::FromStr;
 
@@ -13,7 +12,8 @@ const MAX_TAG_BYTES: usize = 128;
 const MIN_DIGEST_DIGITS: usize = 32;
 
 /// A valid reference to a container image, such as `registry.example.org/team/app:1.2`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+#[display("{text}")]
 pub struct ImageReference {
     text: String,
     registry: Option<String>,
@@ -86,12 +86,6 @@ impl FromStr for ImageReference {
             });
         };
         Err(InvalidImage(problem))
-    }
-}
-
-impl fmt::Display for ImageReference {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.text)
     }
 }
 

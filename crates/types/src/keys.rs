@@ -2,25 +2,18 @@
 //!
 //! The replicated state also stores [`CertificateWithKey`] and [`Keyring`], so a new field needs a [level](crate::level).
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 /// A certificate with its private key. `Debug` hides both.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[debug("CertificateWithKey(..)")]
 pub struct CertificateWithKey {
     /// The certificate, followed by intermediate certificates, in PEM format.
     pub certificate: String,
     /// The private key in PEM format.
     pub key: String,
-}
-
-impl fmt::Debug for CertificateWithKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CertificateWithKey(..)")
-    }
 }
 
 /// Login for each program that can read the data folder of a node. That folder has the keys of the cluster anyway.

@@ -1,6 +1,5 @@
 //! Times of log lines.
 
-use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -10,7 +9,8 @@ use crate::problem::quoted;
 /// Time of a log line: RFC 3339 in UTC with nanoseconds, such as `2026-01-31T08:15:00.123456789Z`.
 ///
 /// All times have the same length. They are therefore ordered like their text.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display)]
+#[display("{}", self.as_str())]
 pub struct LogTime([u8; Self::LENGTH]);
 
 impl LogTime {
@@ -61,12 +61,6 @@ impl LogTime {
         self.as_str()
             .parse::<jiff::Timestamp>()
             .map_or(0, jiff::Timestamp::as_second)
-    }
-}
-
-impl fmt::Display for LogTime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 

@@ -3,7 +3,6 @@
 //! An agent follows its [`HomeWorkList`]. For a home that has work, it asks for a [`HomeJob`], runs that, and sends a
 //! [`JobReport`]. The cluster derives list and job from its current state, so a lost message only causes a repetition.
 
-use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -83,18 +82,13 @@ pub struct JobRequest {
 }
 
 /// Proves that a request comes from the replica with a certain connection. `Debug` hides it.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("...")]
 pub struct ConnectionKey(pub String);
 
 impl ConnectionKey {
     /// Header in which an agent sends the key with each request about homes.
     pub const HEADER: &str = "x-regent-connection-key";
-}
-
-impl fmt::Debug for ConnectionKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("...")
-    }
 }
 
 /// One piece of work on a home.
@@ -198,8 +192,9 @@ impl RepositoryId {
 }
 
 /// A repository with its password.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Debug)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[debug("{id:?}")]
 pub struct RepositoryKey {
     /// Id of the repository.
     pub id: RepositoryId,
@@ -213,12 +208,6 @@ pub struct RepositoryKey {
 }
 
 // Not derived, so that the password does not appear in logs.
-impl fmt::Debug for RepositoryKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.id.fmt(f)
-    }
-}
-
 /// Body of `POST /agents/{id}/homes/reports`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

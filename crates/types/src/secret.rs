@@ -1,7 +1,5 @@
 //! REST bodies of `/secrets`. No response contains a value.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use crate::{SecretName, Time, UserName};
@@ -29,18 +27,13 @@ impl SecretScope {
 }
 
 /// Body of `PUT /secrets/{name}`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+#[debug("SetSecret(..)")]
 pub struct SetSecret {
     /// Text of 1 to 8192 bytes. Of the control characters, it can contain only tabs and line breaks.
     pub value: String,
-}
-
-impl fmt::Debug for SetSecret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SetSecret").finish_non_exhaustive()
-    }
 }
 
 /// A secret, without its value.

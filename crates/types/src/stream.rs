@@ -20,7 +20,9 @@ pub const END: &str = "end";
 pub const FEATURE: &str = "streams";
 
 /// Id of a stream: the node that waits for the agent, and a secret that only this node and the agent know.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, derive_more::Display, derive_more::Debug)]
+#[display("{node}-{secret:032x}")]
+#[debug("StreamId({node}-...)")]
 pub struct StreamId {
     /// Node that waits for the agent.
     pub node: NodeId,
@@ -28,19 +30,7 @@ pub struct StreamId {
     pub secret: u128,
 }
 
-impl fmt::Display for StreamId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{:032x}", self.node, self.secret)
-    }
-}
-
 // Not derived, so that the secret does not appear in logs.
-impl fmt::Debug for StreamId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "StreamId({}-...)", self.node)
-    }
-}
-
 /// Error for a text that is not a stream id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("invalid stream id: expected `NODE-` and 32 hexadecimal digits")]
@@ -79,36 +69,28 @@ impl<'de> Deserialize<'de> for StreamId {
 }
 
 /// Part of a session that a stream connects to.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
 #[serde(rename_all = "snake_case")]
 pub enum StreamTarget {
     /// TCP port. The stream carries the bytes of the connection.
     Port(PortTarget),
     /// Output of the session's program. The stream carries lines that begin with a [`LogTime`] and a space. It ends when
     /// the log is complete.
+    #[display("log")]
     Log(LogRequest),
     /// Program to start in the session. The stream carries the frames of `exec`.
+    // Without its arguments, which may contain secrets.
+    #[display("program {:?}", _0.public_name())]
     Exec(ExecRequest),
     /// Program that copies [files](crate::exec::files), with its arguments. The stream carries the frames of `exec`.
+    #[display("files")]
     Files(Vec<String>),
     /// Measured usage. The stream carries one [`SessionUsage`](crate::observe::SessionUsage) as JSON.
+    #[display("usage")]
     Usage,
     /// A save of a home, which needs no session. The stream carries a tar archive, and breaks if that is incomplete.
+    #[display("export")]
     Export(Box<crate::save::HomeJob>),
-}
-
-impl fmt::Display for StreamTarget {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Port(port) => port.fmt(f),
-            Self::Log(_) => f.write_str("log"),
-            Self::Files(_) => f.write_str("files"),
-            Self::Export(_) => f.write_str("export"),
-            Self::Usage => f.write_str("usage"),
-            // Without its arguments, which may contain secrets.
-            Self::Exec(request) => write!(f, "program {:?}", request.public_name()),
-        }
-    }
 }
 
 /// TCP port that a program in the session listens on. `None` is the port that the template names first.
@@ -143,8 +125,9 @@ pub struct LogRequest {
 }
 
 /// Program to start in a session.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize, derive_more::Debug)]
 #[serde(rename_all = "camelCase")]
+#[debug("ExecRequest({:?}, tty: {tty:?}, ..)", self.public_name())]
 pub struct ExecRequest {
     /// Program and arguments.
     pub command: Vec<String>,
@@ -187,15 +170,6 @@ impl ExecRequest {
 }
 
 // Not derived, so that arguments and variables do not appear in logs. They may contain secrets.
-impl fmt::Debug for ExecRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ExecRequest")
-            .field("program", &self.public_name())
-            .field("tty", &self.tty)
-            .finish_non_exhaustive()
-    }
-}
-
 /// First message of a stream, sent by the agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

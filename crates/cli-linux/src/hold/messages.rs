@@ -3,53 +3,49 @@
 //! Invariant: the watchdog starts the program only after [`WatchdogCommand::ValidUntil`], and stops it when the socket is
 //! closed. An invalid line closes the connection: both ends are the same program, so it cannot be a newer message.
 
-use std::fmt;
 use std::str::FromStr;
 
 /// Maximum length of a line in bytes.
 pub(super) const MAX_LINE: usize = 200;
 
 /// Message from `hold` to the watchdog.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub(super) enum WatchdogCommand {
     /// The lease is valid until this time, by `clock::boot_ms`.
+    #[display("until {_0}")]
     ValidUntil(u64),
     /// The lease is lost: stop the program.
+    #[display("lost")]
     LeaseLost,
     /// Forward this signal to the program's process group.
+    #[display("signal {_0}")]
     Signal(i32),
     /// Response to [`WatchdogEvent::Started`]: the process group that gave its terminal to the program and gets it back
     /// afterwards, or 0 if there is no terminal.
+    #[display("terminal {_0}")]
     TerminalOwner(i32),
 }
 
 /// Message from the watchdog to `hold`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
 pub(super) enum WatchdogEvent {
     /// The program is about to start with this PID, which is also its process group.
+    #[display("started {_0}")]
     Started(i32),
     /// The program could not be started, with this `errno`; 0 if the launcher has printed the reason.
+    #[display("failed {_0}")]
     StartFailed(i32),
     /// The remaining validity of the lease was too short to start the program.
+    #[display("late")]
     TooLate,
     /// The program and all its descendants have ended.
+    #[display("exited {code} {lease_ended}")]
     Exited {
         /// Exit code of the program, or 128 + N for signal N.
         code: u8,
         /// True if the watchdog stopped the program because of the lease.
         lease_ended: bool,
     },
-}
-
-impl fmt::Display for WatchdogCommand {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::ValidUntil(time) => write!(f, "until {time}"),
-            Self::LeaseLost => f.write_str("lost"),
-            Self::Signal(signal) => write!(f, "signal {signal}"),
-            Self::TerminalOwner(group) => write!(f, "terminal {group}"),
-        }
-    }
 }
 
 impl FromStr for WatchdogCommand {
@@ -62,17 +58,6 @@ impl FromStr for WatchdogCommand {
             ["signal", signal] => Ok(Self::Signal(parse(signal)?)),
             ["terminal", group] => Ok(Self::TerminalOwner(parse(group)?)),
             _ => Err(()),
-        }
-    }
-}
-
-impl fmt::Display for WatchdogEvent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Started(pid) => write!(f, "started {pid}"),
-            Self::StartFailed(errno) => write!(f, "failed {errno}"),
-            Self::TooLate => f.write_str("late"),
-            Self::Exited { code, lease_ended } => write!(f, "exited {code} {lease_ended}"),
         }
     }
 }

@@ -6,7 +6,6 @@
 //! [`changes`](Leadership::changes)) come from a background task and can be late in that case. Use them to stop work,
 //! and `is_valid` to decide whether to start some.
 
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -31,15 +30,6 @@ use crate::{Client, Error, clock};
 const RELEASE_TIMEOUT_PART: u32 = 4;
 /// Minimum timeout for the release on one server.
 const MIN_RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
-
-impl fmt::Display for LossReason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotHeld(problem) | Self::Rejected(problem) => problem.fmt(f),
-            Self::Resigned => f.write_str("the leader resigned"),
-        }
-    }
-}
 
 /// Proof that this program is the leader, renewed in the background.
 ///

@@ -21,13 +21,14 @@ pub enum LeadershipStatus {
 }
 
 /// Reason for the end of a [`Leadership`](super::Leadership).
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, derive_more::Display)]
 pub enum LossReason {
     /// The lease expired or was revoked.
     NotHeld(Box<Problem>),
     /// The caller has no permission to renew the lease, for example because its API token was revoked.
     Rejected(Box<Problem>),
     /// The program called [`Leadership::resign`](super::Leadership::resign) or dropped the [`Leadership`](super::Leadership).
+    #[display("the leader resigned")]
     Resigned,
 }
 

@@ -4,8 +4,6 @@
 //! need the key of the leading connection, which only its `welcome` contains. Each node can check it, because it derives from the
 //! cluster's secret.
 
-use std::fmt;
-
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, KeyInit as _, Mac as _};
@@ -14,7 +12,8 @@ use regent_types::{AgentId, Epoch};
 use sha2::Sha256;
 
 /// Source of the keys of all connections.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("...")]
 pub struct ConnectionKeys(Hmac<Sha256>);
 
 impl ConnectionKeys {
@@ -35,12 +34,6 @@ impl ConnectionKeys {
         self.0
             .clone()
             .chain_update(format!("regent connection key {agent} {epoch}"))
-    }
-}
-
-impl fmt::Debug for ConnectionKeys {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("...")
     }
 }
 

@@ -19,7 +19,8 @@ const RECORD_VERSION: u8 = 1;
 const MAGIC: &[u8] = b"RGNT";
 
 /// Random id of a data folder, created when the folder is first used.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("{self}")]
 pub(crate) struct Incarnation(pub(crate) [u8; 16]);
 
 impl Incarnation {
@@ -32,12 +33,6 @@ impl fmt::Display for Incarnation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // The first four bytes are enough to tell data folders apart in messages.
         f.write_str(&hex::encode(&self.0[..4]))
-    }
-}
-
-impl fmt::Debug for Incarnation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
     }
 }
 

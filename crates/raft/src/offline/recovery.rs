@@ -5,9 +5,9 @@
 //! starting node does, so all damage that would stop a node is detected here as well.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fmt, fs};
 
 use futures::StreamExt;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftStateMachine};
@@ -29,7 +29,8 @@ const COPIED_ITEMS: [&str; 3] = ["log", "log.mark", "snapshots"];
 
 /// Position of a log entry, ordered by term and leader first, then by index. Of several logs, the one with
 /// the greatest last position contains all acknowledged entries that still exist.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
+#[display("index {index} of term {term} (node {leader})")]
 pub struct Position {
     /// Term of the leader that appended the entry.
     pub term: u64,
@@ -37,16 +38,6 @@ pub struct Position {
     pub leader: NodeId,
     /// Log index of the entry.
     pub index: u64,
-}
-
-impl fmt::Display for Position {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "index {} of term {} (node {})",
-            self.index, self.term, self.leader
-        )
-    }
 }
 
 impl From<LogId> for Position {
@@ -60,6 +51,8 @@ impl From<LogId> for Position {
 }
 
 /// Contents of the data folder of one node.
+#[derive(derive_more::Debug)]
+#[debug("RecoveryCandidate(node {node} in {data:?}, at {last:?})")]
 pub struct RecoveryCandidate {
     /// The data folder.
     pub data: PathBuf,
@@ -158,16 +151,6 @@ impl RecoveryCandidate {
 }
 
 // Hides the state, which contains password and token hashes.
-impl fmt::Debug for RecoveryCandidate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RecoveryCandidate")
-            .field("data", &self.data)
-            .field("node", &self.node)
-            .field("last", &self.last)
-            .finish_non_exhaustive()
-    }
-}
-
 /// The remaining data folders of one cluster.
 #[derive(Debug)]
 pub struct RecoveryCandidates {

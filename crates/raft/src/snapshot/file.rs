@@ -3,7 +3,6 @@
 //! openraft stops a node that cannot install a received snapshot, and a file may be damaged after it was
 //! written. Therefore every snapshot is verified before it is sent, and again when it is received.
 
-use std::fmt;
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, Write};
 use std::path::{Path, PathBuf};
@@ -29,7 +28,8 @@ pub(super) fn snapshot_folder(data: &Path) -> PathBuf {
 ///
 /// A received snapshot has a temporary name until it is installed. If it is never installed, dropping the
 /// last handle deletes the file.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("SnapshotFile({path:?})")]
 pub(crate) struct SnapshotFile {
     path: PathBuf,
     temporary: Option<Arc<TemporaryFile>>,
@@ -38,14 +38,6 @@ pub(crate) struct SnapshotFile {
     /// True if the file was found damaged after it was stored.
     damaged: Arc<AtomicBool>,
     offload: Offload,
-}
-
-impl fmt::Debug for SnapshotFile {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SnapshotFile")
-            .field("path", &self.path)
-            .finish_non_exhaustive()
-    }
 }
 
 impl SnapshotFile {

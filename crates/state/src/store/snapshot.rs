@@ -8,7 +8,6 @@
 mod command_indexes;
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::sync::Arc;
 
 use arcstr::ArcStr;
@@ -136,16 +135,11 @@ pub(crate) fn frame(buffer: &mut Vec<u8>, level: u32, item: &Item) -> usize {
 }
 
 /// Computes the digest in the trailer.
+#[derive(derive_more::Debug)]
+#[debug("ItemDigest({:016x})", hash.digest())]
 struct ItemDigest {
     hash: Xxh3,
     records: u64,
-}
-
-impl fmt::Debug for ItemDigest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let digest = format_args!("{:016x}", self.hash.digest());
-        f.debug_tuple("ItemDigest").field(&digest).finish()
-    }
 }
 
 impl ItemDigest {
@@ -214,13 +208,9 @@ pub struct RecordReader {
 }
 
 /// Decoded records, for a [`StateBuilder`].
+#[derive(derive_more::Debug)]
+#[debug("{} records", _0.len())]
 pub struct Records(Vec<Item>);
-
-impl fmt::Debug for Records {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} records", self.0.len())
-    }
-}
 
 impl RecordReader {
     /// Returns the records that the next chunk completes. The reader must not be used after an error.

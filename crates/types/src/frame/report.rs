@@ -1,7 +1,5 @@
 //! Reports of agents about commands and sessions.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -171,45 +169,38 @@ pub struct DiskReport {
 }
 
 /// Exit status of a session's program.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[serde(tag = "how", content = "value", rename_all = "lowercase")]
 pub enum Exit {
     /// Exited with this code.
+    #[display("exited with code {_0}")]
     Code(i32),
     /// Killed by this signal.
+    #[display("ended by signal {_0}")]
     Signal(i32),
     /// Killed because it exceeded its memory limit.
+    #[display("ran out of memory: it exceeded its limit")]
     OutOfMemory,
     /// Its container was removed outside of Regent.
+    #[display("was removed outside of Regent")]
     Removed,
     /// Stopped because its health check failed.
+    #[display("failed its health check")]
     Unhealthy,
     /// Stopped because it exceeded its disk limit, or filled the disk of its agent.
+    #[display("used too much disk space")]
     OutOfDisk,
     /// Ended by or with the watchdog of an exclusive session, which is not a failure of the program.
+    #[display("was stopped by its watchdog")]
     Fenced,
     /// Ended by its platform, as in a drain of Kubernetes. That is not a failure of the program either.
+    #[display("was evicted")]
     Evicted,
     /// The exit was not observed, for example because the machine went down.
+    #[display("exited with unknown status")]
     Unknown,
 }
 
 impl Fallback for Exit {
     const UNKNOWN: Self = Self::Unknown;
-}
-
-impl fmt::Display for Exit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Code(code) => write!(f, "exited with code {code}"),
-            Self::Signal(signal) => write!(f, "ended by signal {signal}"),
-            Self::OutOfMemory => f.write_str("ran out of memory: it exceeded its limit"),
-            Self::Removed => f.write_str("was removed outside of Regent"),
-            Self::Unhealthy => f.write_str("failed its health check"),
-            Self::OutOfDisk => f.write_str("used too much disk space"),
-            Self::Fenced => f.write_str("was stopped by its watchdog"),
-            Self::Evicted => f.write_str("was evicted"),
-            Self::Unknown => f.write_str("exited with unknown status"),
-        }
-    }
 }

@@ -11,8 +11,6 @@
 //!
 //! Invariant: the password of a repository follows from this key and the name of its folder, so no other record is needed.
 
-use std::fmt;
-
 use hkdf::Hkdf;
 use regent_types::id::FileHash;
 use regent_types::{RepositoryId, Revision};
@@ -32,7 +30,8 @@ pub struct RecoveryKey {
 }
 
 /// An identity of `age`, as text. `Debug` hides it.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("...")]
 pub struct KeyPart(pub String);
 
 impl RecoveryKey {
@@ -112,12 +111,6 @@ impl KeyPart {
         let expanded = Hkdf::<Sha256>::new(None, self.0.as_bytes()).expand(purpose.as_bytes(), &mut key);
         expanded.expect("HKDF yields far more than 32 bytes");
         key
-    }
-}
-
-impl fmt::Debug for KeyPart {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("...")
     }
 }
 

@@ -1,6 +1,5 @@
 //! Commands for agents.
 
-use std::fmt;
 use std::sync::Arc;
 
 use arcstr::ArcStr;
@@ -171,7 +170,8 @@ impl Correct for Command {
 }
 
 /// Action of a command.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
+#[display("{}", self.as_str())]
 pub enum Action {
     /// Start a session.
     StartSession,
@@ -223,12 +223,6 @@ impl From<String> for Action {
             "remove_home" => Self::RemoveHome,
             _ => Self::Custom(name.into()),
         }
-    }
-}
-
-impl fmt::Display for Action {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
     }
 }
 

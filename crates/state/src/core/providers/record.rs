@@ -1,7 +1,5 @@
 //! Identity providers.
 
-use std::fmt;
-
 use regent_types::{ProviderName, Revision};
 use serde::{Deserialize, Serialize};
 
@@ -46,11 +44,6 @@ impl Record for IdentityProvider {
 impl Correct for IdentityProvider {}
 
 /// A secret that `Debug` hides.
-#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize, derive_more::Debug)]
+#[debug("ClientSecret(..)")]
 pub struct ClientSecret(pub String);
-
-impl fmt::Debug for ClientSecret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ClientSecret(..)")
-    }
-}

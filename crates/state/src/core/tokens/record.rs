@@ -1,7 +1,5 @@
 //! API tokens and join tokens.
 
-use std::fmt;
-
 use regent_types::{AgentId, NodeId, Revision, TokenId, UserName};
 use serde::{Deserialize, Serialize};
 
@@ -65,14 +63,9 @@ impl ApiToken {
 }
 
 /// Key that encrypts the renewal secret of one login. Only the client stores that secret.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("RenewalKey(..)")]
 pub struct RenewalKey(pub [u8; 32]);
-
-impl fmt::Debug for RenewalKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RenewalKey(..)")
-    }
-}
 
 impl Record for ApiToken {
     type Key = TokenId;
@@ -106,11 +99,13 @@ pub enum Subject {
 }
 
 /// Scope of a join token. Only one for agents can be used more than once.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display)]
 pub enum JoinScope {
     /// Admits a node.
+    #[display("node")]
     Node,
     /// Admits agents.
+    #[display("agent:{pattern}")]
     Agent {
         /// Id of the agent, or a prefix followed by `*`.
         pattern: String,
@@ -118,10 +113,13 @@ pub enum JoinScope {
         uses: u32,
     },
     /// Admits a node, and removes the dead machine with this name.
+    #[display("node-replacing:{_0}")]
     ReplacingNode(AgentId),
     /// Admits a machine with only an agent, and removes the dead machine with this name.
+    #[display("agent-replacing:{_0}")]
     ReplacingAgent(AgentId),
     /// Logs a browser in as an admin.
+    #[display("console")]
     Console,
 }
 
@@ -140,17 +138,5 @@ impl JoinScope {
     /// Returns true if it admits any agent with a certain prefix.
     pub fn is_pattern(&self) -> bool {
         matches!(self, Self::Agent { pattern, .. } if pattern.ends_with('*'))
-    }
-}
-
-impl fmt::Display for JoinScope {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Node => f.write_str("node"),
-            Self::Agent { pattern, .. } => write!(f, "agent:{pattern}"),
-            Self::ReplacingNode(name) => write!(f, "node-replacing:{name}"),
-            Self::ReplacingAgent(name) => write!(f, "agent-replacing:{name}"),
-            Self::Console => f.write_str("console"),
-        }
     }
 }

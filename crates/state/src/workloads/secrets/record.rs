@@ -1,7 +1,6 @@
 //! The record of a secret.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use regent_types::{Revision, SecretName, UserId, UserName};
 use serde::{Deserialize, Serialize};
@@ -40,7 +39,8 @@ pub enum SecretOwner {
 }
 
 /// The value of a secret. `Debug` hides it.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("SecretValue(..)")]
 pub struct SecretValue(pub String);
 
 /// Names of secrets, by the variable that gets each value.
@@ -62,12 +62,6 @@ impl SecretOwner {
             owner: self.clone(),
             name: name.clone(),
         }
-    }
-}
-
-impl fmt::Debug for SecretValue {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SecretValue(..)")
     }
 }
 
