@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::{FromRequest as _, State};
-use axum::http::{Request, StatusCode};
+use axum::http::Request;
 use axum::response::Response;
 use futures::future::join_all;
 use regent_node::api::error::{ApiError, Result, find};
@@ -87,7 +87,7 @@ pub(super) async fn get(
     params(("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 201, description = "The agent was created", body = api::Agent),
         (status = 200, description = "The agent was updated", body = api::Agent), WriteProblems))]
-pub(super) async fn register(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
+pub(super) async fn register(_: NoQuery, request: WriteRequest) -> Result<Response> {
     let body: api::RegisterAgent = request.json()?;
     request.authorize(Permission::RegisterAgent(&body.agent_id))?;
     let operation = registration::parse(body)?;
@@ -133,11 +133,7 @@ pub(super) async fn delete(
     params(("id" = AgentId, Path, description = "Agent id"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
-pub(super) async fn cordon(
-    Name(id): Name<AgentId>,
-    Query(NoQuery {}): Query<NoQuery>,
-    request: WriteRequest,
-) -> Result<Response> {
+pub(super) async fn cordon(Name(id): Name<AgentId>, _: NoQuery, request: WriteRequest) -> Result<Response> {
     schedule(id, &request, Scheduling::Cordoned, None).await
 }
 
@@ -148,11 +144,7 @@ pub(super) async fn cordon(
     params(("id" = AgentId, Path, description = "Agent id"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
-pub(super) async fn uncordon(
-    Name(id): Name<AgentId>,
-    Query(NoQuery {}): Query<NoQuery>,
-    request: WriteRequest,
-) -> Result<Response> {
+pub(super) async fn uncordon(Name(id): Name<AgentId>, _: NoQuery, request: WriteRequest) -> Result<Response> {
     schedule(id, &request, Scheduling::Eligible, None).await
 }
 
@@ -166,11 +158,7 @@ pub(super) async fn uncordon(
     params(("id" = AgentId, Path, description = "Agent id"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
-pub(super) async fn drain(
-    Name(id): Name<AgentId>,
-    Query(NoQuery {}): Query<NoQuery>,
-    request: WriteRequest,
-) -> Result<Response> {
+pub(super) async fn drain(Name(id): Name<AgentId>, _: NoQuery, request: WriteRequest) -> Result<Response> {
     let body: api::DrainAgent = request.json_or_default()?;
     // A deadline of zero is valid here: terminate all sessions immediately.
     let deadline = match body.deadline {
@@ -238,7 +226,7 @@ async fn schedule(
     responses((status = 201, description = "The token", body = ApiToken), WriteProblems))]
 pub(super) async fn token(
     Name(id): Name<AgentId>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     State(api): State<Api>,
     request: Request<Body>,
 ) -> Result<Response> {

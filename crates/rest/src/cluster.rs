@@ -87,7 +87,7 @@ pub(super) async fn get(
     responses((status = 200, description = "The cluster with its new leader", body = Cluster), WriteProblems))]
 pub(super) async fn transfer(
     State(monitor): State<Arc<Monitor>>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let Transfer { to } = request.json_or_default()?;
@@ -130,7 +130,7 @@ pub(super) async fn transfer(
     responses((status = 200, description = "The cluster", body = Cluster), WriteProblems))]
 pub(super) async fn unfreeze(
     State(monitor): State<Arc<Monitor>>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(regent_state::Operation::Unfreeze).await?;
@@ -150,7 +150,7 @@ pub(super) async fn unfreeze(
     responses((status = 200, description = "The cluster", body = Cluster), WriteProblems))]
 pub(super) async fn confirm_accounts(
     State(monitor): State<Arc<Monitor>>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(regent_state::Operation::ConfirmAccounts).await?;
@@ -169,7 +169,7 @@ pub(super) async fn confirm_accounts(
 pub(super) async fn give_up_store(
     State(monitor): State<Arc<Monitor>>,
     Name(id): Name<StoreId>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(regent_state::Operation::GiveUpStore(id)).await?;

@@ -8,8 +8,8 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result, find};
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
-use regent_node::api::paging::{Keys, Page, contains};
-use regent_node::api::query::{Consistency, Name, NoQuery, Query, Read};
+use regent_node::api::paging::{Keys, contains};
+use regent_node::api::query::{Name, NoQuery, Query, Read};
 use regent_node::api::{response, validate};
 use regent_node::ids;
 use regent_node::request::{Committed, ReadRequest, WriteRequest};
@@ -19,7 +19,7 @@ use regent_state::record::{self, CommandState};
 use regent_state::{Operation, Permission, State};
 use regent_types::command::{self as api, CommandStatus};
 use regent_types::duration::HumanDuration;
-use regent_types::{AgentId, CommandId, Revision, SessionName, Time};
+use regent_types::{AgentId, CommandId, SessionName, Time};
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::IntoParams;
@@ -183,11 +183,7 @@ fn check_command(body: &api::CreateCommand) -> Result<()> {
     params(("id" = CommandId, Path, description = "Command id"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 200, description = "The command", body = api::Command), WriteProblems))]
-pub(super) async fn cancel(
-    Name(id): Name<CommandId>,
-    Query(NoQuery {}): Query<NoQuery>,
-    request: WriteRequest,
-) -> Result<Response> {
+pub(super) async fn cancel(Name(id): Name<CommandId>, _: NoQuery, request: WriteRequest) -> Result<Response> {
     let done = request.propose(Operation::CancelCommand { id }).await?;
     command_reply(StatusCode::OK, &done)
 }
@@ -199,11 +195,7 @@ pub(super) async fn cancel(
     params(("id" = CommandId, Path, description = "Command id"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The command", body = api::Command), WriteProblems))]
-pub(super) async fn retry(
-    Name(id): Name<CommandId>,
-    Query(NoQuery {}): Query<NoQuery>,
-    request: WriteRequest,
-) -> Result<Response> {
+pub(super) async fn retry(Name(id): Name<CommandId>, _: NoQuery, request: WriteRequest) -> Result<Response> {
     let done = request.propose(Operation::RetryCommand { id }).await?;
     command_reply(StatusCode::ACCEPTED, &done)
 }

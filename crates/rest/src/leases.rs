@@ -104,7 +104,7 @@ pub(super) async fn acquire(
     extract::State(waiters): extract::State<LeaseWaiters>,
     extract::State(keepalives): extract::State<KeepaliveBatcher>,
     Name(name): Name<LeaseName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let body: api::AcquireLease = request.json()?;
@@ -233,7 +233,7 @@ fn grant_reply(lease: &record::Lease, revision: Revision, waited: bool) -> Respo
 pub(super) async fn renew(
     extract::State(keepalives): extract::State<KeepaliveBatcher>,
     Name(name): Name<LeaseName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let body: api::LeaseTokenBody = request.json()?;
@@ -261,7 +261,7 @@ pub(super) async fn renew(
     responses((status = 200, description = "The lease was released", body = api::LeaseConfirmed), WriteProblems))]
 pub(super) async fn release(
     Name(name): Name<LeaseName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let body: api::LeaseTokenBody = request.json()?;
@@ -293,7 +293,7 @@ pub(super) async fn release(
     responses((status = 200, description = "The token is current", body = api::LeaseConfirmed), WriteProblems))]
 pub(super) async fn verify(
     Name(name): Name<LeaseName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let body: api::LeaseTokenBody = request.json()?;

@@ -36,7 +36,7 @@ const MAX_PASSWORD_CHARS: usize = 256;
     request_body = api::Login, security(()),
     responses((status = 200, description = "The login succeeded", body = api::LoginResponse), LoginProblems))]
 pub(super) async fn login(
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     State(api): State<Api>,
     ClientAddress(address): ClientAddress,
     request: Request<Body>,
@@ -113,11 +113,7 @@ fn wrong_credentials() -> ApiError {
 /// It works once.
 #[utoipa::path(post, path = "/api/v1/auth/link", tag = "auth", operation_id = "logInWithLink",
     responses((status = 200, description = "The login succeeded", body = api::LoginResponse), WriteProblems))]
-pub(super) async fn redeem_link(
-    Query(NoQuery {}): Query<NoQuery>,
-    State(api): State<Api>,
-    headers: HeaderMap,
-) -> Result<Response> {
+pub(super) async fn redeem_link(_: NoQuery, State(api): State<Api>, headers: HeaderMap) -> Result<Response> {
     let invalid = || {
         let detail = "this link was used or has expired; `regent cluster console-link` prints another one";
         ApiError::new(Code::Unauthenticated, detail)
@@ -155,7 +151,7 @@ pub(super) async fn redeem_link(
 #[utoipa::path(post, path = "/api/v1/auth/logout", tag = "auth", operation_id = "logOut",
     responses((status = 204, description = "The token is revoked"), WriteProblems))]
 pub(super) async fn logout(
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     State(api): State<Api>,
     headers: HeaderMap,
     request: Result<WriteRequest>,

@@ -71,7 +71,7 @@ pub(super) async fn get(
     responses((status = 200, description = "The provider", body = api::IdentityProvider), WriteProblems))]
 pub(super) async fn put(
     Name(name): Name<ProviderName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     request.authorize(Permission::ManageProviders)?;
@@ -105,7 +105,7 @@ pub(super) async fn put(
     responses((status = 204, description = "The provider was deleted"), WriteProblems))]
 pub(super) async fn delete(
     Name(name): Name<ProviderName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(Operation::DeleteProvider { name }).await?;
@@ -123,7 +123,7 @@ pub(super) async fn delete(
 pub(super) async fn test_provider(
     State(providers): State<Arc<Providers>>,
     Name(name): Name<ProviderName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let api = &request.api;
@@ -178,7 +178,7 @@ pub(super) async fn test_provider(
     responses((status = 200, description = "The users are linked", body = api::LinkedAccounts), WriteProblems))]
 pub(super) async fn link_accounts(
     Name(provider): Name<ProviderName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     request.authorize(Permission::ManageProviders)?;

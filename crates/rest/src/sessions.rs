@@ -17,8 +17,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result, find};
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
-use regent_node::api::paging::Page;
-use regent_node::api::query::{Consistency, Name, NoQuery, Query, Read};
+use regent_node::api::query::{Name, NoQuery, Query, Read};
 use regent_node::api::{Api, response, validate};
 use regent_node::ids;
 use regent_node::request::{Committed, ReadRequest, ReadView, WriteRequest};
@@ -29,7 +28,7 @@ use regent_state::operation::{CreateSession, PatchSession, SessionOperation};
 use regent_state::record::{self, Choices};
 use regent_state::{Operation, Outcome, Permission, RecordKind, Rejection, SessionFilter};
 use regent_types::session::{self as api, SessionState, WhenFull};
-use regent_types::{AgentId, Code, Revision, SessionId, SessionName, TemplateName, Time, UserName};
+use regent_types::{AgentId, Code, SessionId, SessionName, TemplateName, Time, UserName};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -326,7 +325,7 @@ async fn created_reply(request: &WriteRequest, done: &Committed, wait: Option<Wa
     responses((status = 200, description = "The session", body = api::Session), WriteProblems))]
 pub(super) async fn patch(
     Name(name): Name<SessionName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let body: api::PatchSession = request.json()?;
@@ -495,7 +494,7 @@ fn action_message(session: &record::Session) -> String {
     responses((status = 200, description = "The link", body = api::SessionLink), WriteProblems))]
 pub(super) async fn open(
     Name(name): Name<SessionName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let body: api::OpenSession = request.json_or_default()?;
@@ -534,7 +533,7 @@ pub(super) async fn open(
     responses((status = 204, description = "Activity recorded"), WriteProblems))]
 pub(super) async fn heartbeat(
     Name(name): Name<SessionName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let mut seen = request.api.node().view();

@@ -13,7 +13,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result, find};
 use regent_node::api::openapi::SignInProblems;
-use regent_node::api::query::{NoQuery, Query};
+use regent_node::api::query::NoQuery;
 use regent_node::api::{body, response};
 use regent_node::auth::caller::require_initialised;
 use regent_node::auth::login_limiter::LoginAttempt;
@@ -58,7 +58,7 @@ enum Flow {
     security(()),
     responses((status = 200, description = "The providers", body = api::SignInProviderList), SignInProblems))]
 pub(super) async fn providers(
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     State(sign_in): State<SignInHandles>,
     ClientAddress(address): ClientAddress,
 ) -> Result<Response> {
@@ -84,10 +84,7 @@ pub(super) async fn providers(
 #[utoipa::path(post, path = "/api/v1/auth/jwt", tag = "auth", operation_id = "logInWithJwt",
     request_body = api::JwtLogin, security(()),
     responses((status = 200, description = "The login succeeded", body = LoginResponse), SignInProblems))]
-pub(super) async fn jwt(
-    Query(NoQuery {}): Query<NoQuery>,
-    request: Anonymous<api::JwtLogin>,
-) -> Result<Response> {
+pub(super) async fn jwt(_: NoQuery, request: Anonymous<api::JwtLogin>) -> Result<Response> {
     let sign_in = &request.sign_in;
     let jwt = request.body.jwt.trim();
     let work = async {
@@ -120,10 +117,7 @@ pub(super) async fn jwt(
 #[utoipa::path(post, path = "/api/v1/auth/oidc", tag = "auth", operation_id = "beginOidcLogin",
     request_body = api::BeginOidcLogin, security(()),
     responses((status = 200, description = "The sign-in has begun", body = api::OidcLogin), SignInProblems))]
-pub(super) async fn begin(
-    Query(NoQuery {}): Query<NoQuery>,
-    request: Anonymous<api::BeginOidcLogin>,
-) -> Result<Response> {
+pub(super) async fn begin(_: NoQuery, request: Anonymous<api::BeginOidcLogin>) -> Result<Response> {
     let sign_in = &request.sign_in;
     let body = &request.body;
     request.admit()?;
@@ -142,10 +136,7 @@ pub(super) async fn begin(
 #[utoipa::path(post, path = "/api/v1/auth/oidc/token", tag = "auth", operation_id = "finishOidcLogin",
     request_body = api::FinishOidcLogin, security(()),
     responses((status = 200, description = "The login succeeded", body = LoginResponse), SignInProblems))]
-pub(super) async fn finish(
-    Query(NoQuery {}): Query<NoQuery>,
-    request: Anonymous<api::FinishOidcLogin>,
-) -> Result<Response> {
+pub(super) async fn finish(_: NoQuery, request: Anonymous<api::FinishOidcLogin>) -> Result<Response> {
     let sign_in = &request.sign_in;
     let flow = &request.body;
     let work = async {
@@ -169,10 +160,7 @@ pub(super) async fn finish(
 #[utoipa::path(post, path = "/api/v1/auth/device", tag = "auth", operation_id = "beginDeviceLogin",
     request_body = api::BeginDeviceLogin, security(()),
     responses((status = 200, description = "The sign-in has begun", body = api::DeviceLogin), SignInProblems))]
-pub(super) async fn begin_device(
-    Query(NoQuery {}): Query<NoQuery>,
-    request: Anonymous<api::BeginDeviceLogin>,
-) -> Result<Response> {
+pub(super) async fn begin_device(_: NoQuery, request: Anonymous<api::BeginDeviceLogin>) -> Result<Response> {
     let sign_in = &request.sign_in;
     let name = &request.body.provider;
     request.admit()?;
@@ -197,10 +185,7 @@ pub(super) async fn begin_device(
     request_body = api::PollDeviceLogin, security(()),
     responses((status = 200, description = "The login succeeded", body = LoginResponse),
         (status = 202, description = "The user has not answered yet", body = api::DeviceLoginPending), SignInProblems))]
-pub(super) async fn poll_device(
-    Query(NoQuery {}): Query<NoQuery>,
-    request: Anonymous<api::PollDeviceLogin>,
-) -> Result<Response> {
+pub(super) async fn poll_device(_: NoQuery, request: Anonymous<api::PollDeviceLogin>) -> Result<Response> {
     let sign_in = &request.sign_in;
     let body = &request.body;
     let work = async {
@@ -234,10 +219,7 @@ pub(super) async fn poll_device(
 #[utoipa::path(post, path = "/api/v1/auth/renew", tag = "auth", operation_id = "renewLogin",
     request_body = auth::RenewLogin, security(()),
     responses((status = 200, description = "The login was renewed", body = LoginResponse), SignInProblems))]
-pub(super) async fn renew_login(
-    Query(NoQuery {}): Query<NoQuery>,
-    request: Anonymous<auth::RenewLogin>,
-) -> Result<Response> {
+pub(super) async fn renew_login(_: NoQuery, request: Anonymous<auth::RenewLogin>) -> Result<Response> {
     let work = renew(&request.sign_in, &request.body);
     request.limited(&request.body.renewal_secret, work).await
 }

@@ -285,7 +285,7 @@ async fn put_manifest(
     responses((status = 204, description = "The template was deleted"), WriteProblems))]
 pub(super) async fn delete(
     Name(name): Name<TemplateName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(Operation::DeleteTemplate { name }).await?;

@@ -8,8 +8,8 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result};
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
-use regent_node::api::paging::{Page, contains};
-use regent_node::api::query::{Consistency, Name, NoQuery, Query, Read};
+use regent_node::api::paging::contains;
+use regent_node::api::query::{Name, NoQuery, Query};
 use regent_node::api::{Api, response, validate};
 use regent_node::ids;
 use regent_node::request::{Committed, ReadRequest, WriteRequest};
@@ -17,9 +17,7 @@ use regent_state::operation::CreateToken;
 use regent_state::record::{self, JoinScope, Subject};
 use regent_state::{Operation, Permission, State};
 use regent_tls::{JoinToken, MachineRole};
-use regent_types::{AgentId, Revision, Time, TokenId, UserName, auth as api};
-use serde::Deserialize;
-use utoipa::IntoParams;
+use regent_types::{AgentId, Time, TokenId, UserName, auth as api};
 
 use crate::users;
 
@@ -78,7 +76,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListTokens>) 
     request_body(content = Option<api::CreateToken>, description = "Optional"),
     params(("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe for 24 h. A retry returns the same token, but without its secret")),
     responses((status = 201, description = "The token", body = api::ApiToken), WriteProblems))]
-pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
+pub(super) async fn create(_: NoQuery, request: WriteRequest) -> Result<Response> {
     let body: api::CreateToken = request.json_or_default()?;
     validate::word("description", &body.description)?;
     let ttl_ms = validate::span("expiresIn", body.expires_in)?;
@@ -134,11 +132,7 @@ fn join_scope(text: &str, uses: u32) -> Result<JoinScope> {
 #[utoipa::path(delete, path = "/api/v1/tokens/{id}", tag = "users", operation_id = "revokeToken",
     params(("id" = TokenId, Path, description = "Token id")),
     responses((status = 204, description = "The token was revoked"), WriteProblems))]
-pub(super) async fn delete(
-    Name(id): Name<TokenId>,
-    Query(NoQuery {}): Query<NoQuery>,
-    request: WriteRequest,
-) -> Result<Response> {
+pub(super) async fn delete(Name(id): Name<TokenId>, _: NoQuery, request: WriteRequest) -> Result<Response> {
     let done = request.propose(Operation::DeleteToken { id }).await?;
     Ok(response::no_content(done.revision))
 }

@@ -55,7 +55,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
     request_body = api::CreateUser,
     params(("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 201, description = "The user", body = api::User), WriteProblems))]
-pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
+pub(super) async fn create(_: NoQuery, request: WriteRequest) -> Result<Response> {
     request.authorize(Permission::CreateUser)?;
     let body: api::CreateUser = request.json()?;
     let role = validate::role(body.role)?;
@@ -86,7 +86,7 @@ pub(super) async fn create(Query(NoQuery {}): Query<NoQuery>, request: WriteRequ
     responses((status = 204, description = "The user was deleted"), WriteProblems))]
 pub(super) async fn delete(
     Name(name): Name<UserName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(Operation::DeleteUser { name }).await?;
@@ -104,7 +104,7 @@ pub(super) async fn delete(
     responses((status = 204, description = "The password was changed"), WriteProblems))]
 pub(super) async fn set_password(
     Name(name): Name<UserName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let body: api::SetPassword = request.json()?;
@@ -157,10 +157,7 @@ pub(super) async fn get_default_quota(request: ReadRequest, Query(read): Query<R
 #[utoipa::path(put, path = "/api/v1/cluster/default-quota", tag = "users", operation_id = "setDefaultQuota",
     request_body = api::Quota,
     responses((status = 204, description = "The quota was set"), WriteProblems))]
-pub(super) async fn set_default_quota(
-    Query(NoQuery {}): Query<NoQuery>,
-    request: WriteRequest,
-) -> Result<Response> {
+pub(super) async fn set_default_quota(_: NoQuery, request: WriteRequest) -> Result<Response> {
     let quota = validate::quota("", &request.json::<api::Quota>()?)?;
     let done = request.propose(Operation::SetDefaultQuota(quota)).await?;
     Ok(response::no_content(done.revision))
@@ -172,10 +169,7 @@ pub(super) async fn set_default_quota(
 #[utoipa::path(patch, path = "/api/v1/cluster/default-quota", tag = "users", operation_id = "updateDefaultQuota",
     request_body = api::PatchQuota,
     responses((status = 204, description = "The quota was changed"), WriteProblems))]
-pub(super) async fn patch_default_quota(
-    Query(NoQuery {}): Query<NoQuery>,
-    request: WriteRequest,
-) -> Result<Response> {
+pub(super) async fn patch_default_quota(_: NoQuery, request: WriteRequest) -> Result<Response> {
     request.authorize(Permission::ManageCluster)?;
     let done = request.propose(quota_change(None, request.json()?)?).await?;
     Ok(response::no_content(done.revision))
@@ -190,7 +184,7 @@ pub(super) async fn patch_default_quota(
     responses((status = 200, description = "The user", body = api::User), WriteProblems))]
 pub(super) async fn patch_quota(
     Name(name): Name<UserName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     request.authorize(Permission::SetQuota)?;
@@ -223,7 +217,7 @@ fn quota_change(user: Option<UserName>, patch: api::PatchQuota) -> Result<Operat
     responses((status = 200, description = "The user", body = api::User), WriteProblems))]
 pub(super) async fn set_quota(
     Name(name): Name<UserName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let body: api::Quota = request.json()?;
@@ -242,7 +236,7 @@ pub(super) async fn set_quota(
     responses((status = 200, description = "The user", body = api::User), WriteProblems))]
 pub(super) async fn set_role(
     Name(name): Name<UserName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let role = validate::role(request.json::<api::SetRole>()?.role)?;
@@ -259,7 +253,7 @@ pub(super) async fn set_role(
     responses((status = 200, description = "The user", body = api::User), WriteProblems))]
 pub(super) async fn set_groups(
     Name(name): Name<UserName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     request.authorize(Permission::SetRoleOrGroups)?;

@@ -7,7 +7,7 @@ use axum::response::Response;
 use hyper_util::rt::TokioIo;
 use regent_node::api::error::{ApiError, Result};
 use regent_node::api::openapi::ReadProblems;
-use regent_node::api::query::{NoQuery, PathParams, Query};
+use regent_node::api::query::{NoQuery, PathParams};
 use regent_node::auth::caller::AuthenticatedCaller;
 use regent_state::operation::SessionAccess;
 use regent_stream::ByteStream;
@@ -37,7 +37,7 @@ pub async fn connect(
     State(streams): State<Streams>,
     caller: AuthenticatedCaller,
     PathParams([name, port]): PathParams<2>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: Request,
 ) -> Result<Response> {
     let name: SessionName = name

@@ -57,9 +57,18 @@ pub struct Read {
     pub min_index: Option<Revision>,
 }
 
+/// Rejects a request with any query parameter.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NoQuery {}
+
+impl<S: Sync> FromRequestParts<S> for NoQuery {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self> {
+        parse(parts.uri.query().unwrap_or_default())
+    }
+}
 
 /// Replaces axum's extractor, which returns plain text errors instead of problem documents.
 pub struct Name<T>(pub T);

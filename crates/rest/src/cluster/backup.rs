@@ -62,10 +62,7 @@ pub(crate) struct BackupQuery {
 /// store, and lacks the key of its CA. Requires the role admin.
 #[utoipa::path(get, path = "/api/v1/cluster/recovery-key", tag = "cluster", operation_id = "getRecoveryKey",
     responses((status = 200, description = "The key", body = RecoveryKey), WriteProblems))]
-pub(crate) async fn recovery_key(
-    request: ReadRequest,
-    Query(NoQuery {}): Query<NoQuery>,
-) -> Result<Response> {
+pub(crate) async fn recovery_key(request: ReadRequest, _: NoQuery) -> Result<Response> {
     request
         .view(Read::default())
         .await?

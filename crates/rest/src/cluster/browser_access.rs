@@ -1,8 +1,5 @@
 //! Serves `/cluster/browser-access`: the names and the certificate for browsers. No response contains a key.
 
-use std::time::Duration;
-
-use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result};
 use regent_node::api::openapi::WriteProblems;
@@ -17,6 +14,7 @@ use regent_tls::{BrowserCertificate, Trust};
 use regent_types::keys::CertificateWithKey;
 use regent_types::{Code, browser_access as api};
 use reqwest::Url;
+use std::time::Duration;
 
 /// Longest wait for name servers. The slowest DNS providers need about ten minutes.
 const MAX_DNS_DELAY: Duration = Duration::from_mins(15);
@@ -47,7 +45,7 @@ pub(crate) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Resul
 #[utoipa::path(put, path = "/api/v1/cluster/browser-access", tag = "cluster", operation_id = "setBrowserAccess",
     request_body = api::SetBrowserAccess,
     responses((status = 204, description = "The settings are stored"), WriteProblems))]
-pub(crate) async fn put(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
+pub(crate) async fn put(_: NoQuery, request: WriteRequest) -> Result<Response> {
     request.authorize(Permission::ManageCluster)?;
     let settings = parse(&request.api, request.json()?)?;
     let done = request
@@ -61,7 +59,7 @@ pub(crate) async fn put(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest
 /// Each node then uses its own settings again. Requires the role admin.
 #[utoipa::path(delete, path = "/api/v1/cluster/browser-access", tag = "cluster", operation_id = "removeBrowserAccess",
     responses((status = 204, description = "The settings are removed"), WriteProblems))]
-pub(crate) async fn delete(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
+pub(crate) async fn delete(_: NoQuery, request: WriteRequest) -> Result<Response> {
     Ok(response::no_content(
         request.propose(Operation::SetBrowserAccess(None)).await?.revision,
     ))

@@ -5,7 +5,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result, not_serving};
 use regent_node::api::openapi::WriteProblems;
-use regent_node::api::query::{NoQuery, Query};
+use regent_node::api::query::NoQuery;
 use regent_node::api::{Api, response};
 use regent_node::request::WriteRequest;
 use regent_save_stores::recovery::encryption;
@@ -21,7 +21,7 @@ use regent_types::keys::ClusterCa;
 #[utoipa::path(get, path = "/api/v1/cluster/ca", tag = "cluster", operation_id = "getClusterCa",
     security(()),
     responses((status = 200, description = "The CA", body = ClusterCa), WriteProblems))]
-pub(crate) async fn get_ca(Query(NoQuery {}): Query<NoQuery>, State(api): State<Api>) -> Result<Response> {
+pub(crate) async fn get_ca(_: NoQuery, State(api): State<Api>) -> Result<Response> {
     let Some(keyring) = api.options().keyring() else {
         return Err(ApiError::new(
             Code::WrongState,
@@ -42,7 +42,7 @@ pub(crate) async fn get_ca(Query(NoQuery {}): Query<NoQuery>, State(api): State<
 /// recovery key again afterwards. Answers 409 if a member is unreachable. Requires the role admin.
 #[utoipa::path(post, path = "/api/v1/cluster/rotate-keys", tag = "cluster", operation_id = "rotateKeys",
     responses((status = 204, description = "The rotation has begun. `GET /cluster/ca` shows its end"), WriteProblems))]
-pub(crate) async fn rotate(Query(NoQuery {}): Query<NoQuery>, request: WriteRequest) -> Result<Response> {
+pub(crate) async fn rotate(_: NoQuery, request: WriteRequest) -> Result<Response> {
     request.authorize(Permission::ManageCluster)?;
     let api = &request.api;
     let view = api.read().await?;

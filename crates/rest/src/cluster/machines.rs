@@ -8,7 +8,7 @@ use axum::http::{Request, StatusCode};
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result};
 use regent_node::api::openapi::WriteProblems;
-use regent_node::api::query::{NoQuery, Query};
+use regent_node::api::query::NoQuery;
 use regent_node::api::{Api, body, response};
 use regent_node::auth::caller::bearer_token;
 use regent_node::cluster::wall_now;
@@ -36,11 +36,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 #[utoipa::path(post, path = "/api/v1/cluster/machines/check", tag = "cluster", operation_id = "checkMachine",
     request_body = api::JoinMachine,
     responses((status = 200, description = "The findings of this node", body = api::JoinCheck), WriteProblems))]
-pub(crate) async fn check(
-    Query(NoQuery {}): Query<NoQuery>,
-    State(api): State<Api>,
-    request: Request<Body>,
-) -> Result<Response> {
+pub(crate) async fn check(_: NoQuery, State(api): State<Api>, request: Request<Body>) -> Result<Response> {
     let operation = checked_operation(&api, request).await?;
     let mut unreachable = Vec::new();
     if let Some(node) = &operation.node {
@@ -74,11 +70,7 @@ pub(crate) async fn check(
 #[utoipa::path(post, path = "/api/v1/cluster/machines", tag = "cluster", operation_id = "joinMachine",
     request_body = api::JoinMachine,
     responses((status = 201, description = "The machine. For a node, the response contains the keys of the cluster", body = api::JoinedMachine), WriteProblems))]
-pub(crate) async fn join(
-    Query(NoQuery {}): Query<NoQuery>,
-    State(api): State<Api>,
-    request: Request<Body>,
-) -> Result<Response> {
+pub(crate) async fn join(_: NoQuery, State(api): State<Api>, request: Request<Body>) -> Result<Response> {
     let operation = checked_operation(&api, request).await?;
     let proposed = api
         .propose_own(Operation::JoinMachine(Box::new(operation.clone())))

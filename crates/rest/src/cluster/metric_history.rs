@@ -1,12 +1,10 @@
 //! Serves `/cluster/history`: metrics of the last hour.
 
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::Result;
 use regent_node::api::openapi::ReadProblems;
-use regent_node::api::query::{Consistency, NoQuery, Query, Read};
-use regent_node::api::response;
+use regent_node::api::query::{Consistency, NoQuery, Read};
 use regent_node::request::ReadRequest;
 use regent_state::Permission;
 use regent_types::cluster::MetricHistory;
@@ -20,7 +18,7 @@ use regent_types::cluster::MetricHistory;
 pub(crate) async fn get(
     State(history): State<regent_node::metric_history::MetricHistory>,
     request: ReadRequest,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
 ) -> Result<Response> {
     let read = Read {
         consistency: Consistency::Stale,

@@ -43,7 +43,7 @@ pub(crate) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
     responses((status = 200, description = "The reservation", body = api::LeasePrefix), WriteProblems))]
 pub(crate) async fn set(
     Name(prefix): Name<LeaseName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let body: api::SetLeasePrefix = request.json()?;
@@ -72,7 +72,7 @@ pub(crate) async fn set(
     responses((status = 204, description = "The reservation was deleted"), WriteProblems))]
 pub(crate) async fn delete(
     Name(prefix): Name<LeaseName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(Operation::DeleteLeasePrefix { prefix }).await?;

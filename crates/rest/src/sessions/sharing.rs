@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result};
 use regent_node::api::openapi::WriteProblems;
-use regent_node::api::query::{Name, NoQuery, Query};
+use regent_node::api::query::{Name, NoQuery};
 use regent_node::request::WriteRequest;
 use regent_state::Operation;
 use regent_state::limits::MAX_GROUP_NAME;
@@ -23,7 +23,7 @@ use super::session_reply;
     responses((status = 200, description = "The session", body = api::Session), WriteProblems))]
 pub(crate) async fn share(
     Name(name): Name<SessionName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     propose(name, &request, true).await
@@ -38,7 +38,7 @@ pub(crate) async fn share(
     responses((status = 200, description = "The session", body = api::Session), WriteProblems))]
 pub(crate) async fn unshare(
     Name(name): Name<SessionName>,
-    Query(NoQuery {}): Query<NoQuery>,
+    _: NoQuery,
     request: WriteRequest,
 ) -> Result<Response> {
     propose(name, &request, false).await
