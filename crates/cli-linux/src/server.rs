@@ -146,11 +146,11 @@ async fn reload_certificates_on_hangup(mut hangup: Signal, tls: Option<Arc<Crede
 #[cfg(feature = "testing")]
 fn seed_fault() -> anyhow::Result<()> {
     if let Ok(name) = std::env::var("REGENT_TEST_FAULT") {
-        regent_server::seed_fault(&name).map_err(UsageError)?;
+        regent_server::faults::seed(name.parse().map_err(UsageError)?);
         tracing::warn!(fault = name, "test fault enabled");
     }
     if std::env::var_os("REGENT_TEST_TIME_LAPSE").is_some() {
-        regent_server::start_time_lapse();
+        regent_server::faults::start_time_lapse();
     }
     if std::env::var_os("REGENT_TEST_NEXT_VERSION").is_some() {
         regent_server::be_next_version();

@@ -25,38 +25,7 @@ pub use regent_save_stores::recovery;
 pub use regent_save_stores::store::ID_FILE as STORE_ID_FILE;
 pub use server::{Error, Server};
 
+/// The switches that tests set in a node.
 #[cfg(feature = "testing")]
 #[doc(hidden)]
-pub use regent_faults::start_time_lapse;
-
-/// Injects a fault into this process; see `regent_faults`.
-#[cfg(feature = "testing")]
-#[doc(hidden)]
-pub fn seed_fault(name: &str) -> Result<(), String> {
-    regent_faults::seed(name.parse()?);
-    Ok(())
-}
-
-/// Translations between the state and agents, for tests without a gateway.
-#[cfg(feature = "testing")]
-#[doc(hidden)]
-pub mod translation {
-    use regent_state::State;
-    use regent_state::operation::ReportedSession;
-    use regent_state::record::Command;
-
-    pub fn payload(state: &State, command: &Command) -> serde_json::Value {
-        regent_node::gateway::payload::of(state, command)
-    }
-
-    pub fn report(report: regent_types::frame::SessionReport) -> ReportedSession {
-        regent_node::gateway::connection::reports::reported(report)
-    }
-}
-
-/// Makes this process behave like the next version of the program; see `regent_state::faults`.
-#[cfg(feature = "testing")]
-#[doc(hidden)]
-pub fn be_next_version() {
-    regent_state::faults::be_next_version();
-}
+pub use {regent_faults as faults, regent_state::faults::be_next_version};

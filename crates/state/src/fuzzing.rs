@@ -4,15 +4,13 @@
 use crate::level::FIRST_LEVEL;
 use crate::state::State;
 use crate::store::codec;
-use crate::store::snapshot::{Item, StateDecoder, frame};
+use crate::store::snapshot::{Item, RecordReader, frame};
 
 /// Decodes length-prefixed snapshot items. Skips invalid ones and appends a matching trailer, so that the fuzzer gets
 /// past the digest check. Returns the state if the items form one.
 pub fn records(bytes: &[u8]) -> Option<State> {
-    let mut decoder = StateDecoder::new();
     // First decode the bytes unchanged, like a damaged file.
-    let _ = decoder.push(bytes);
-    let _ = decoder.finish();
+    let _ = State::from_chunks([bytes]);
 
     let mut whole = vec![codec::level_byte(FIRST_LEVEL)];
     let mut rest = bytes;
@@ -27,19 +25,13 @@ pub fn records(bytes: &[u8]) -> Option<State> {
             whole.extend_from_slice(item);
         }
     }
-    let mut decoder = StateDecoder::new();
-    decoder.push(&whole).ok()?;
-    let (records, content) = decoder.expected_trailer();
-    let mut trailer = Vec::new();
-    frame(&mut trailer, FIRST_LEVEL, &Item::Trailer { records, content });
-    decoder.push(&trailer).ok()?;
-    let state = decoder.finish().ok()?;
+    let mut reader = RecordReader::default();
+    reader.read(&whole).ok()?;
+    let (records, content) = reader.digest();
+    frame(&mut whole, FIRST_LEVEL, &Item::Trailer { records, content });
+    let state = State::from_chunks([whole]).ok()?;
 
-    let mut again = StateDecoder::new();
-    for chunk in state.encode_chunks() {
-        again.push(&chunk).expect("what was encoded decodes");
-    }
-    let again = again.finish().expect("what was encoded is whole");
+    let again = State::from_chunks(state.encode_chunks()).expect("what was encoded decodes");
     assert_eq!(
         state.content_digest(),
         again.content_digest(),

@@ -98,7 +98,7 @@ pub use store::events::{EVENT_RETENTION_MS, Events, MAX_EVENT_BYTES, MAX_EVENTS}
 pub use store::idempotency::{MAX_RECORDED, MAX_RECORDED_BYTES, MAX_RECORDED_BYTES_EACH, MAX_RECORDED_EACH};
 pub use store::install::Installation;
 pub use store::record::Record;
-pub use store::snapshot::{MAX_CHUNK, RecordReader, Records, StateBuilder, StateDecoder};
+pub use store::snapshot::{MAX_CHUNK, RecordReader, Records, StateBuilder};
 pub use store::tables::{AnyRecord, EventKind, RecordKind, Stored, Tables};
 pub use time::{Correct, Correction};
 pub use timers::{Due, DueOperation};

@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 use regent_state::operation::{AgentConnected, CreateCommand, CreateSession, InitCluster, RegisterAgent};
 use regent_state::record::{Action, Capabilities, Capacity, Choices, Resources, WaiterLocation};
 use regent_state::{
-    Caller, FIRST_LEVEL, Leadership, Meta, Operation, Request, State, StateDecoder, decode_applied,
-    encode_applied,
+    Caller, FIRST_LEVEL, Leadership, Meta, Operation, Request, State, decode_applied, encode_applied,
 };
 use regent_types::{
     AgentId, ClusterId, CommandId, NodeId, ReplicaName, Revision, SessionName, TokenId, UserName,
@@ -95,11 +94,7 @@ impl Log {
 
     /// The resulting state must survive a snapshot.
     fn snapshot(&self) {
-        let mut decoder = StateDecoder::new();
-        for chunk in self.state.encode_chunks() {
-            decoder.push(&chunk).expect("what was encoded decodes");
-        }
-        let again = decoder.finish().expect("what was encoded is whole");
+        let again = State::from_chunks(self.state.encode_chunks()).expect("what was encoded decodes");
         again.check().expect("a state is sound after a snapshot too");
         assert_eq!(again.content_digest(), self.state.content_digest());
     }

@@ -94,6 +94,16 @@ impl State {
         hash.digest()
     }
 
+    /// Decodes the chunks of [`State::encode_chunks`] in one thread. A [`RecordReader`] and a [`StateBuilder`] can use two.
+    pub fn from_chunks(chunks: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<Self, CodecError> {
+        let mut reader = RecordReader::default();
+        let mut builder = StateBuilder::default();
+        for chunk in chunks {
+            builder.add(reader.read(chunk.as_ref())?)?;
+        }
+        builder.finish(&reader)
+    }
+
     fn header(&self) -> Header {
         Header {
             revision: self.revision,
@@ -159,38 +169,6 @@ impl ItemDigest {
 
     fn finish(&self) -> (u64, u64) {
         (self.records, self.hash.digest())
-    }
-}
-
-/// Decodes the chunks of [`State::encode_chunks`].
-///
-/// To use two processors, read the records with a [`RecordReader`] and pass them to a [`StateBuilder`] in another thread.
-#[derive(Debug, Default)]
-pub struct StateDecoder {
-    reader: RecordReader,
-    builder: StateBuilder,
-}
-
-impl StateDecoder {
-    /// Returns a decoder without any data.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// Decodes the next chunk. The decoder must not be used after an error.
-    pub fn push(&mut self, chunk: &[u8]) -> Result<(), CodecError> {
-        self.builder.add(self.reader.read(chunk)?)
-    }
-
-    /// Returns the state if it is complete and matches its digest.
-    pub fn finish(self) -> Result<State, CodecError> {
-        self.builder.finish(&self.reader)
-    }
-
-    /// Returns the trailer that completes the data so far.
-    #[cfg(feature = "testing")]
-    pub(crate) fn expected_trailer(&self) -> (u64, u64) {
-        self.reader.digest()
     }
 }
 
@@ -274,7 +252,7 @@ impl RecordReader {
     }
 
     /// Returns the number of records so far and their digest.
-    fn digest(&self) -> (u64, u64) {
+    pub(crate) fn digest(&self) -> (u64, u64) {
         self.content.as_ref().map_or((0, 0), ItemDigest::finish)
     }
 }

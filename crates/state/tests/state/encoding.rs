@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use regent_state::{CodecError, State, StateDecoder, decode_applied, encode_applied, supported_level};
+use regent_state::{CodecError, State, decode_applied, encode_applied, supported_level};
 
 use crate::harness::world::{World, bytes};
 
@@ -165,11 +165,7 @@ fn story_contains_each_operation() {
 }
 
 fn decode(bytes: &[u8], piece: usize) -> Result<State, CodecError> {
-    let mut decoder = StateDecoder::new();
-    for chunk in bytes.chunks(piece) {
-        decoder.push(chunk)?;
-    }
-    decoder.finish()
+    State::from_chunks(bytes.chunks(piece))
 }
 
 #[test]

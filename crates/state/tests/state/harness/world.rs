@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 use regent_state::{
     Applied, Caller, EventId, Idempotency, Leadership, Meta, Operation, Rejection, Request, RestorePlan,
-    State, StateDecoder,
+    State,
 };
 use regent_types::{NodeId, Revision};
 
@@ -202,11 +202,7 @@ impl World {
 }
 
 pub(crate) fn decode(chunks: &[Vec<u8>]) -> State {
-    let mut decoder = StateDecoder::new();
-    for chunk in chunks {
-        decoder.push(chunk).unwrap();
-    }
-    decoder.finish().unwrap()
+    State::from_chunks(chunks).unwrap()
 }
 
 pub(crate) fn bytes(state: &State) -> Vec<u8> {

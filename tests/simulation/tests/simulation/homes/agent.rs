@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use regent_agent::control::{Controller, Effect, InitialState};
 use regent_agent::execute::action::{Action, result_of};
 use regent_agent::execute::journal::Outcome as RunOutcome;
+use regent_node::gateway::connection::reports::reported;
+use regent_node::gateway::payload;
 use regent_runtime::{Exit, HomeReport, Observed, ObservedState, StartSpec};
-use regent_server::translation;
 use regent_state::operation::{AgentConnected, CommandReport, RegisterAgent, ReportSession, ReportedHome};
 use regent_state::record::{Capabilities, Capacity, Labels, WaiterLocation};
 use regent_state::{Operation, Outcome};
@@ -111,7 +112,7 @@ impl Agent {
                 node: NodeId(1),
                 start: 1,
             },
-            sessions: Some(sessions.into_iter().map(translation::report).collect()),
+            sessions: Some(sessions.into_iter().map(reported).collect()),
             command_seed: cluster.command_id(),
         };
         let Ok(Outcome::Connected { epoch, token }) = cluster.as_node(Operation::AgentConnected(connected))
@@ -177,10 +178,7 @@ impl Agent {
                 attempt,
             };
             if let Ok(Outcome::Record(_)) = cluster.as_node(sent) {
-                let (action, payload) = (
-                    command.action.to_string(),
-                    translation::payload(&cluster.state, &command),
-                );
+                let (action, payload) = (command.action.to_string(), payload::of(&cluster.state, &command));
                 let frame = CommandFrame {
                     command_id: id,
                     run,
@@ -336,7 +334,7 @@ impl Agent {
             AgentFrame::Status(status) => Operation::ReportSession(ReportSession {
                 agent,
                 epoch,
-                session: translation::report(status),
+                session: reported(status),
             }),
             AgentFrame::Homes(homes) => {
                 let homes = homes.homes.into_iter().map(ReportedHome::from).collect();
