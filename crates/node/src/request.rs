@@ -274,6 +274,11 @@ pub struct Committed {
 }
 
 impl Committed {
+    /// Answers 200 with a body that describes the state after this write.
+    pub fn json<T: Serialize>(&self, body: &T) -> Response {
+        response::json(StatusCode::OK, self.revision, body)
+    }
+
     /// Converts the result of a proposal. A rejection contains the revision at which it was decided.
     pub fn from_proposal(proposed: Proposed) -> std::result::Result<Self, (Rejection, Revision)> {
         let revision = proposed.revision;

@@ -135,11 +135,7 @@ pub(super) async fn unfreeze(
 ) -> Result<Response> {
     let done = request.propose(regent_state::Operation::Unfreeze).await?;
     let api = &request.api;
-    Ok(response::json(
-        StatusCode::OK,
-        done.revision,
-        &cluster_status(&monitor, &api.read().await?),
-    ))
+    Ok(done.json(&cluster_status(&monitor, &api.read().await?)))
 }
 
 /// Confirm the accounts after a restore
@@ -156,7 +152,7 @@ pub(super) async fn confirm_accounts(
     let done = request.propose(regent_state::Operation::ConfirmAccounts).await?;
     let api = &request.api;
     let cluster = cluster_status(&monitor, &api.read().await?);
-    Ok(response::json(StatusCode::OK, done.revision, &cluster))
+    Ok(done.json(&cluster))
 }
 
 /// Stop waiting for a store after a restore
@@ -174,7 +170,7 @@ pub(super) async fn give_up_store(
 ) -> Result<Response> {
     let done = request.propose(regent_state::Operation::GiveUpStore(id)).await?;
     let status = cluster_status(&monitor, &request.api.read().await?);
-    Ok(response::json(StatusCode::OK, done.revision, &status))
+    Ok(done.json(&status))
 }
 
 /// Returns this node's view of the cluster after a change by an operator.

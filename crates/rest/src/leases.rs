@@ -272,14 +272,10 @@ pub(super) async fn release(
         })
         .await?;
     let lease = done.record::<record::Lease>()?;
-    Ok(response::json(
-        StatusCode::OK,
-        done.revision,
-        &api::LeaseConfirmed {
-            token: lease.token,
-            ttl_ms: lease.ttl_ms,
-        },
-    ))
+    Ok(done.json(&api::LeaseConfirmed {
+        token: lease.token,
+        ttl_ms: lease.ttl_ms,
+    }))
 }
 
 /// Verify a fencing token
@@ -356,11 +352,7 @@ pub(super) async fn force_release(
     };
     let done = request.propose(operation).await?;
     let lease = done.record::<record::Lease>()?;
-    Ok(response::json(
-        StatusCode::OK,
-        done.revision,
-        &view(lease, None, []),
-    ))
+    Ok(done.json(&view(lease, None, [])))
 }
 
 /// Returns the owner of the lease, if the token is current. If this node does not know the grant, it may lag

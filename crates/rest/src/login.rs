@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, Request, StatusCode};
+use axum::http::{HeaderMap, Request};
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result, find};
 use regent_node::api::openapi::{LoginProblems, ReadProblems, WriteProblems};
@@ -99,7 +99,7 @@ pub(super) async fn login(
         user: users::view(user),
         renewal_secret: renewal_key.map(|key| renewal_secret::seal(key, "")),
     };
-    Ok(response::json(StatusCode::OK, done.revision, &body))
+    Ok(done.json(&body))
 }
 
 /// Returns the same error for every reason, so that callers cannot find out which users exist.
@@ -142,7 +142,7 @@ pub(super) async fn redeem_link(_: NoQuery, State(api): State<Api>, headers: Hea
         user: users::view(view.state.user(name).ok_or_else(invalid)?),
         renewal_secret: None,
     };
-    Ok(response::json(StatusCode::OK, done.revision, &body))
+    Ok(done.json(&body))
 }
 
 /// Log out

@@ -94,7 +94,7 @@ pub(super) async fn put(
     };
     let done = request.propose(Operation::PutProvider(record)).await?;
     let body = view(done.record::<record::IdentityProvider>()?)?;
-    Ok(response::json(StatusCode::OK, done.revision, &body))
+    Ok(done.json(&body))
 }
 
 /// Delete an identity provider
@@ -207,11 +207,7 @@ pub(super) async fn link_accounts(
     let Outcome::Count(linked) = done.outcome else {
         return Err(done.unexpected());
     };
-    Ok(response::json(
-        StatusCode::OK,
-        done.revision,
-        &api::LinkedAccounts { linked },
-    ))
+    Ok(done.json(&api::LinkedAccounts { linked }))
 }
 
 pub(super) fn view(record: &record::IdentityProvider) -> Result<api::IdentityProvider> {

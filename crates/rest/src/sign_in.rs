@@ -384,7 +384,7 @@ async fn login_response(
             .renewal_key
             .map(|key| renewal_secret::seal(key, refresh_token)),
     };
-    Ok(response::json(StatusCode::OK, done.revision, &body))
+    Ok(done.json(&body))
 }
 
 /// A request without a token, with its parsed body.

@@ -14,32 +14,11 @@ use regent_node::replica::Replica;
 pub use regent_raft::SnapshotError;
 use regent_raft::offline::NewCluster;
 pub use regent_raft::offline::{FirstMember, OfflineError, Position, RecoveryCandidate, RecoveryCandidates};
-use regent_state::RestorePlan;
+use regent_state::Successor;
 pub use regent_state::record::RecoveryKey;
-pub use regent_state::{KeptTokens, Summary, revision_at};
+pub use regent_state::{KeptTokens, RestoreOptions, Summary, revision_at};
 use regent_types::keys::Keyring;
 use regent_types::{ClusterId, Revision, TokenId};
-
-/// Options for restoring a state into a new cluster.
-#[derive(Debug, Clone)]
-pub struct RestoreOptions {
-    /// Current wall clock in milliseconds since the Unix epoch.
-    pub at: u64,
-    /// Revisions of the new cluster start above this one. Needed only after a restore with a clock that was
-    /// ahead.
-    pub above: Revision,
-    /// API tokens that stay valid.
-    pub kept_tokens: KeptTokens,
-    /// True for a backup, whose accounts an admin must confirm.
-    pub is_backup: bool,
-    /// The operator confirms that no process acts on a lease of the old cluster. New leases can then be
-    /// granted without waiting.
-    pub old_cluster_is_dead: bool,
-    /// Token of a new administrator: its id and the SHA-256 hash of its secret.
-    pub admin_token: Option<(TokenId, [u8; 32])>,
-    /// Recovery key that the operator has passed. Used if the state is from before the first store.
-    pub recovery_key: Option<RecoveryKey>,
-}
 
 /// A new cluster that was created by a restore or a recovery.
 #[derive(Debug, Clone)]
@@ -74,20 +53,14 @@ pub async fn restore(
     terms: &RestoreOptions,
 ) -> Result<RestoredCluster, RestoreError> {
     let cluster = NewCluster::plan(founder)?;
-    let state = backup.state.restored_as(&RestorePlan {
+    let successor = Successor {
         cluster: cluster.id.clone(),
         node: founder.node,
         incarnation: cluster.incarnation(),
         peer: founder.peer.clone(),
         http: founder.http.clone(),
-        at: terms.at,
-        above: terms.above,
-        kept_tokens: terms.kept_tokens,
-        is_backup: terms.is_backup,
-        old_cluster_is_dead: terms.old_cluster_is_dead,
-        admin_token: terms.admin_token.clone(),
-        recovery_key: terms.recovery_key.clone(),
-    })?;
+    };
+    let state = backup.state.restored_as(&successor, terms)?;
     cluster.create(Arc::new(Replica(state.clone())), backup).await?;
 
     let restored = state.restored().expect("the state was just restored");

@@ -90,7 +90,7 @@ pub use outcome::{Applied, Outcome, Rejection, decode_applied, encode_applied};
 pub use policy::Permission;
 pub use prune::{IDEMPOTENCY_RETENTION_MS, MAX_PRUNED};
 pub use restore::{
-    KeptTokens, LEASE_FREEZE_MS, MAX_LINEAGE, RestoreError, RestorePlan, Summary, revision_at,
+    KeptTokens, LEASE_FREEZE_MS, MAX_LINEAGE, RestoreError, RestoreOptions, Successor, Summary, revision_at,
 };
 pub use state::{MAX_DELIVERABLE, State};
 pub use store::codec::{CodecError, MAX_ENCODED};

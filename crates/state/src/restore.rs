@@ -55,9 +55,9 @@ pub const MAX_LINEAGE: usize = 16;
 /// Reason given for ended leases and failed commands.
 const REASON: &str = "restored";
 
-/// Parameters of a restore.
+/// The cluster that a restore creates.
 #[derive(Debug, Clone)]
-pub struct RestorePlan {
+pub struct Successor {
     /// Id of the new cluster.
     pub cluster: ClusterId,
     /// Its first and only member.
@@ -68,6 +68,11 @@ pub struct RestorePlan {
     pub peer: String,
     /// Base URL of the member's REST API.
     pub http: String,
+}
+
+/// The operator's choices for a restore.
+#[derive(Debug, Clone)]
+pub struct RestoreOptions {
     /// Wall clock time in milliseconds.
     pub at: u64,
     /// All new revisions are higher than this one. Needed only after a restore with a clock that was ahead.
@@ -154,19 +159,19 @@ impl State {
     }
 
     /// Returns the initial state of a new cluster.
-    pub fn restored_as(&self, plan: &RestorePlan) -> Result<Self, RestoreError> {
+    pub fn restored_as(&self, new: &Successor, options: &RestoreOptions) -> Result<Self, RestoreError> {
         let Some(identity) = self.cluster() else {
             return Err(RestoreError::Empty);
         };
-        let revision = first_revision(self.revision.max(plan.above), plan.at)?;
-        let admin = match plan.admin_token {
+        let revision = first_revision(self.revision.max(options.above), options.at)?;
+        let admin = match options.admin_token {
             None => None,
             Some(_) => Some(admin_name(self).ok_or(RestoreError::NoAdmin)?),
         };
 
         // With a keyring, the new node creates a token for the root user of its machine.
-        let has_token = plan.kept_tokens == KeptTokens::All || admin.is_some() || self.keyring().is_some();
-        let can_log_in = !plan.is_backup
+        let has_token = options.kept_tokens == KeptTokens::All || admin.is_some() || self.keyring().is_some();
+        let can_log_in = !options.is_backup
             && !self.awaits_confirmation()
             && admins(self).any(|user| user.password_hash.is_some());
         if !has_token && !can_log_in {
@@ -175,22 +180,22 @@ impl State {
 
         let mut draft = self.clone();
         draft.revision = revision;
-        draft.now = draft.now.max(plan.at);
+        draft.now = draft.now.max(options.at);
         let mut journal = Journal::default();
         let mut txn = Txn::new(
             &mut draft,
             &mut journal,
             Leadership::default(),
-            Actor::Node(plan.node),
+            Actor::Node(new.node),
         );
-        set_identity(&mut txn, identity, plan, self.revision);
+        set_identity(&mut txn, identity, new, options, self.revision);
         sessions::commands::assume_started(&mut txn);
         sessions::homes::restore(&mut txn);
         end_leases(&mut txn);
         end_connections(&mut txn);
         revoke_host_leases(&mut txn);
         fail_commands(&mut txn);
-        replace_tokens(&mut txn, plan, admin);
+        replace_tokens(&mut txn, options, admin);
 
         let changes = codec::encode(supported_level(), &journal.finish(&draft));
         let mut state = self.clone();
@@ -227,7 +232,13 @@ fn first_revision(above: Revision, wall_ms: u64) -> Result<Revision, RestoreErro
 }
 
 /// Sets the new cluster id and records the former ones.
-fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revision: Revision) {
+fn set_identity(
+    txn: &mut Txn<'_>,
+    old: &Cluster,
+    new: &Successor,
+    options: &RestoreOptions,
+    state_revision: Revision,
+) {
     let mut from = vec![old.id.clone()];
     from.extend_from_slice(txn.state().former_clusters());
     if from.len() > MAX_LINEAGE {
@@ -235,13 +246,13 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
         from.remove(MAX_LINEAGE - 1);
     }
     let now = txn.now();
-    let awaited_stores = txn.state().stores_to_await(plan.recovery_key.as_ref());
+    let awaited_stores = txn.state().stores_to_await(options.recovery_key.as_ref());
     let mut cluster = old.clone();
-    cluster.id = plan.cluster.clone();
+    cluster.id = new.cluster.clone();
     // The only member runs this program, and its rules may need all its fields.
     cluster.feature_level = supported_level();
     // The operator's key may be from after the backup. Only with that can the cluster read the later saves.
-    if let Some(given) = &plan.recovery_key
+    if let Some(given) = &options.recovery_key
         && old.recovery_key.as_ref().is_none_or(|own| given.includes(own))
     {
         cluster.recovery_key = Some(given.clone());
@@ -259,32 +270,32 @@ fn set_identity(txn: &mut Txn<'_>, old: &Cluster, plan: &RestorePlan, state_revi
         },
     };
     let restored = Restored {
-        cluster: plan.cluster.clone(),
+        cluster: new.cluster.clone(),
         from,
         at: now,
         revision: txn.revision(),
         state_revision,
-        no_lease_before: (!plan.old_cluster_is_dead).then(|| now.after(LEASE_FREEZE_MS)),
+        no_lease_before: (!options.old_cluster_is_dead).then(|| now.after(LEASE_FREEZE_MS)),
         base,
         awaited_stores,
         finished_stores: BTreeSet::new(),
         deleted_homes: BTreeSet::new(),
-        awaits_confirmation: plan.is_backup || txn.state().awaits_confirmation(),
+        awaits_confirmation: options.is_backup || txn.state().awaits_confirmation(),
     };
     txn.put(EventKind::ClusterRestored, restored);
     // A node that is recovered in place still shares its machine with the agent of that name.
     let mut old_members = txn.state().members().values();
-    let in_place = old_members.find(|member| member.is_live() && member.peer == plan.peer);
+    let in_place = old_members.find(|member| member.is_live() && member.peer == new.peer);
     let name = in_place.and_then(|member| member.name.clone());
     for id in txn.state().members().clone().keys() {
         txn.remove_without_event::<Member>(id);
     }
     let member = Member {
-        id: plan.node,
+        id: new.node,
         name,
-        incarnation: plan.incarnation,
-        peer: plan.peer.clone(),
-        http: plan.http.clone(),
+        incarnation: new.incarnation,
+        peer: new.peer.clone(),
+        http: new.http.clone(),
         admitted_by: None,
         since: now,
         removed_at: None,
@@ -377,14 +388,14 @@ fn fail_commands(txn: &mut Txn<'_>) {
 
 /// Revokes tokens and creates the new admin token. Join tokens are always revoked, because they may have been used
 /// since.
-fn replace_tokens(txn: &mut Txn<'_>, plan: &RestorePlan, admin: Option<UserName>) {
+fn replace_tokens(txn: &mut Txn<'_>, options: &RestoreOptions, admin: Option<UserName>) {
     let revoked: Vec<TokenId> = txn
         .state()
         .tokens()
         .values()
         .filter(|token| match token.subject {
-            Subject::Agent(_) => plan.kept_tokens == KeptTokens::None,
-            Subject::User(_) => plan.kept_tokens != KeptTokens::All || token.root_of.is_some(),
+            Subject::Agent(_) => options.kept_tokens == KeptTokens::None,
+            Subject::User(_) => options.kept_tokens != KeptTokens::All || token.root_of.is_some(),
             Subject::Join(_) => true,
         })
         .map(|token| token.id.clone())
@@ -392,7 +403,7 @@ fn replace_tokens(txn: &mut Txn<'_>, plan: &RestorePlan, admin: Option<UserName>
     for id in revoked {
         tokens::revoke(txn, &id, REASON);
     }
-    if let (Some(token), Some(admin)) = (&plan.admin_token, admin) {
+    if let (Some(token), Some(admin)) = (&options.admin_token, admin) {
         tokens::insert_for_admin(txn, &admin, token, "the first admin token after the restore");
     }
 }

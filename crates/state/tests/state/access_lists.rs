@@ -1,6 +1,6 @@
 //! No removal, reused name or restore widens a right.
 
-use regent_state::{KeptTokens, Permission, RestorePlan, policy};
+use regent_state::{KeptTokens, Permission, RestoreOptions, policy};
 
 use crate::harness::script::{play, two_machines};
 use crate::harness::world::World;
@@ -54,12 +54,15 @@ fn nobody_logs_in_until_the_accounts_of_a_backup_are_confirmed() {
     let mut world = two_machines();
     play(&mut world, "provider corp");
     let restore = |world: &mut World, is_backup| {
-        let plan = RestorePlan {
+        let plan = RestoreOptions {
             kept_tokens: KeptTokens::OfAgents,
             is_backup,
             ..crate::restored::plan(world.now)
         };
-        world.state = world.state.restored_as(&plan).unwrap();
+        world.state = world
+            .state
+            .restored_as(&crate::restored::successor(), &plan)
+            .unwrap();
         *world = World::on(world);
     };
     restore(&mut world, true);

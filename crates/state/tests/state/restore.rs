@@ -4,7 +4,7 @@ use regent_state::operation::AgentConnected;
 use regent_state::record::WaiterLocation;
 use regent_state::{
     AnyRecord, Applied, Caller, LEASE_FREEZE_MS, Leadership, Meta, Operation, Outcome, Rejection, Request,
-    RestoreError, RestorePlan, State,
+    RestoreError, RestoreOptions, State,
 };
 use regent_types::lease::MAX_TTL_MS;
 use regent_types::{
@@ -92,7 +92,7 @@ fn leases_and_connections_wait_for_old_leases() {
     let jobs = LeaseName::new("jobs").unwrap();
     let before = old.lease(&jobs).unwrap().token;
     let at = world.now + 60_000;
-    let mut new = old.restored_as(&plan(at)).unwrap();
+    let mut new = old.restored_as(&crate::restored::successor(), &plan(at)).unwrap();
     const { assert!(LEASE_FREEZE_MS > MAX_TTL_MS) };
     for (now, left) in [(at, LEASE_FREEZE_MS), (at + LEASE_FREEZE_MS - 1, 1)] {
         let refused = Err(Rejection::LeasesFrozen {
@@ -118,7 +118,10 @@ fn leases_and_connections_wait_for_old_leases() {
 fn time_correction_does_not_shorten_the_wait() {
     let world = told(&[]);
     let at = world.now;
-    let mut new = world.state.restored_as(&plan(at)).unwrap();
+    let mut new = world
+        .state
+        .restored_as(&crate::restored::successor(), &plan(at))
+        .unwrap();
     let correct = Operation::CorrectTime {
         offset_ms: i64::try_from(2 * LEASE_FREEZE_MS).unwrap(),
     };
@@ -133,11 +136,14 @@ fn time_correction_does_not_shorten_the_wait() {
 #[test]
 fn dead_old_cluster_needs_no_wait() {
     let world = told(&[]);
-    let confirmed = RestorePlan {
+    let confirmed = RestoreOptions {
         old_cluster_is_dead: true,
         ..plan(world.now)
     };
-    let mut new = world.state.restored_as(&confirmed).unwrap();
+    let mut new = world
+        .state
+        .restored_as(&crate::restored::successor(), &confirmed)
+        .unwrap();
     assert_eq!(new.leases_frozen(world.now), None);
     acquire(&mut new, world.now).unwrap();
     connect(&mut new, world.now, "").unwrap();
@@ -148,12 +154,14 @@ const NEW_YEAR: u64 = 1_798_761_600_000;
 
 /// Restores a state, and returns the new state and the token of a lease in it.
 fn restore_and_acquire(old: &State, at: u64, above: Revision) -> (State, u64) {
-    let confirmed = RestorePlan {
+    let confirmed = RestoreOptions {
         old_cluster_is_dead: true,
         above,
         ..plan(at)
     };
-    let mut new = old.restored_as(&confirmed).unwrap();
+    let mut new = old
+        .restored_as(&crate::restored::successor(), &confirmed)
+        .unwrap();
     match acquire(&mut new, at).unwrap() {
         Outcome::Record(AnyRecord::Lease(lease)) => (new, lease.token.0),
         other => panic!("{other:?}"),
@@ -189,11 +197,14 @@ fn tokens_of_the_old_cluster_are_rejected() {
     let world = told(&["acquire jobs holder=old ttl=5s"]);
     let jobs = LeaseName::new("jobs").unwrap();
     let before: FencingToken = world.state.lease(&jobs).unwrap().token;
-    let confirmed = RestorePlan {
+    let confirmed = RestoreOptions {
         old_cluster_is_dead: true,
         ..plan(world.now)
     };
-    let mut new = world.state.restored_as(&confirmed).unwrap();
+    let mut new = world
+        .state
+        .restored_as(&crate::restored::successor(), &confirmed)
+        .unwrap();
     acquire(&mut new, world.now).unwrap();
     let release = Operation::ReleaseLease {
         name: jobs,
@@ -222,12 +233,15 @@ fn transitional_sessions_are_settled_by_a_restore() {
         "complete c4",
     ]);
     restored::check(&world.state, world.now, true);
-    let confirmed = RestorePlan {
+    let confirmed = RestoreOptions {
         old_cluster_is_dead: true,
         kept_tokens: regent_state::KeptTokens::All,
         ..plan(world.now)
     };
-    let new = world.state.restored_as(&confirmed).unwrap();
+    let new = world
+        .state
+        .restored_as(&crate::restored::successor(), &confirmed)
+        .unwrap();
     let is = |name: &str| {
         let session = new.session(&name.parse().unwrap()).unwrap();
         (session.state.as_str(), session.message().into_owned())
@@ -249,23 +263,34 @@ fn transitional_sessions_are_settled_by_a_restore() {
 #[test]
 fn invalid_restores_are_rejected() {
     let empty = State::new();
-    assert_eq!(empty.restored_as(&plan(1)).unwrap_err(), RestoreError::Empty);
+    assert_eq!(
+        empty
+            .restored_as(&crate::restored::successor(), &plan(1))
+            .unwrap_err(),
+        RestoreError::Empty
+    );
     let world = told(&[]);
-    let nobody = RestorePlan {
+    let nobody = RestoreOptions {
         admin_token: None,
         ..plan(world.now)
     };
     assert_eq!(
-        world.state.restored_as(&nobody).unwrap_err(),
+        world
+            .state
+            .restored_as(&crate::restored::successor(), &nobody)
+            .unwrap_err(),
         RestoreError::LockedOut
     );
     let above = Revision((1 << 53) - 5);
-    let exhausted = RestorePlan {
+    let exhausted = RestoreOptions {
         above,
         ..plan(world.now)
     };
     assert_eq!(
-        world.state.restored_as(&exhausted).unwrap_err(),
+        world
+            .state
+            .restored_as(&crate::restored::successor(), &exhausted)
+            .unwrap_err(),
         RestoreError::Exhausted { above }
     );
 }
@@ -274,7 +299,10 @@ fn invalid_restores_are_rejected() {
 #[test]
 fn only_restored_clusters_record_a_restore() {
     let world = told(&[]);
-    let new = world.state.restored_as(&plan(world.now)).unwrap();
+    let new = world
+        .state
+        .restored_as(&crate::restored::successor(), &plan(world.now))
+        .unwrap();
     assert!(world.state.restored().is_none());
     assert!(bytes(&new).len() > 100);
     assert_ne!(new.content_digest(), world.state.content_digest());
@@ -292,11 +320,14 @@ fn exclusive_sessions_wait_for_the_longest_host_timeout() {
         "agent far host-timeout=10m",
         "connect far boot=two sessions=",
     ]);
-    let confirmed = RestorePlan {
+    let confirmed = RestoreOptions {
         old_cluster_is_dead: true,
         ..plan(world.now)
     };
-    let new = world.state.restored_as(&confirmed).unwrap();
+    let new = world
+        .state
+        .restored_as(&crate::restored::successor(), &confirmed)
+        .unwrap();
     new.check().unwrap();
     let leases = new.leases().values();
     let leases: Vec<_> = leases

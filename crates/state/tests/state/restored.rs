@@ -3,19 +3,24 @@
 use std::collections::BTreeSet;
 
 use regent_state::record::{CommandState, Subject};
-use regent_state::{EventKind, KeptTokens, RestorePlan, State};
+use regent_state::{EventKind, KeptTokens, RestoreOptions, State, Successor};
 use regent_types::{ClusterId, NodeId, Revision, TokenId};
 
 use super::harness::world::{bytes, decode};
 
 /// Returns a plan with default options.
-pub(crate) fn plan(at: u64) -> RestorePlan {
-    RestorePlan {
+pub(crate) fn successor() -> Successor {
+    Successor {
         cluster: ClusterId::new("new").unwrap(),
         node: NodeId(7),
         incarnation: [7; 16],
         peer: "10.0.0.7:7000".to_owned(),
         http: "http://10.0.0.7:8000".to_owned(),
+    }
+}
+
+pub(crate) fn plan(at: u64) -> RestoreOptions {
+    RestoreOptions {
         at,
         above: Revision(0),
         kept_tokens: KeptTokens::None,
@@ -28,7 +33,7 @@ pub(crate) fn plan(at: u64) -> RestorePlan {
 
 /// Restores a state and checks everything that does not depend on the story.
 pub(crate) fn check(old: &State, at: u64, keep_tokens: bool) {
-    let plan = RestorePlan {
+    let plan = RestoreOptions {
         kept_tokens: if keep_tokens {
             KeptTokens::All
         } else {
@@ -36,14 +41,14 @@ pub(crate) fn check(old: &State, at: u64, keep_tokens: bool) {
         },
         ..plan(at)
     };
-    let new = old.restored_as(&plan).unwrap();
-    let again = old.restored_as(&plan).unwrap();
+    let new = old.restored_as(&successor(), &plan).unwrap();
+    let again = old.restored_as(&successor(), &plan).unwrap();
     assert_eq!(bytes(&new), bytes(&again), "a restore is not the same each time");
     new.check().unwrap();
     let copy = decode(&new.encode_chunks().collect::<Vec<_>>());
     assert_eq!(bytes(&copy), bytes(&new));
 
-    assert_eq!(new.cluster_id(), Some(&plan.cluster));
+    assert_eq!(new.cluster_id(), Some(&successor().cluster));
     assert!(new.now() >= old.now().max(at));
     assert!(
         new.revision() > old.revision(),
@@ -84,11 +89,11 @@ pub(crate) fn check(old: &State, at: u64, keep_tokens: bool) {
     assert_eq!(id.0, new.revision());
 
     // Restore the new cluster once more.
-    let third = new.restored_as(&RestorePlan {
+    let third = Successor {
         cluster: ClusterId::new("third").unwrap(),
-        ..plan
-    });
-    let third = third.unwrap();
+        ..successor()
+    };
+    let third = new.restored_as(&third, &plan).unwrap();
     assert!(third.revision() > new.revision());
     let from = &third.restored().unwrap().from;
     assert_eq!(

@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 
 use regent_state::{
-    Applied, Caller, EventId, Idempotency, Leadership, Meta, Operation, Rejection, Request, RestorePlan,
+    Applied, Caller, EventId, Idempotency, Leadership, Meta, Operation, Rejection, Request, RestoreOptions,
     State,
 };
 use regent_types::{NodeId, Revision};
@@ -70,9 +70,12 @@ impl World {
     /// Replaces the cluster by one that is restored from a backup. Its only member is node 1000.
     pub(crate) fn restore(&mut self, backup: &State) {
         self.verify();
-        let plan = RestorePlan {
+        let successor = regent_state::Successor {
             cluster: format!("after{}", self.state.revision()).parse().unwrap(),
             node: NodeId(1000),
+            ..crate::restored::successor()
+        };
+        let plan = RestoreOptions {
             above: self.state.revision(),
             kept_tokens: regent_state::KeptTokens::All,
             old_cluster_is_dead: true,
@@ -80,7 +83,7 @@ impl World {
             recovery_key: self.state.recovery_key().cloned(),
             ..crate::restored::plan(self.now)
         };
-        let state = backup.restored_as(&plan).unwrap();
+        let state = backup.restored_as(&successor, &plan).unwrap();
         *self = Self {
             first: state.clone(),
             state,

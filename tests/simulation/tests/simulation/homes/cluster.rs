@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use regent_state::operation::{CreateUser, InitCluster, PutTemplate};
 use regent_state::record::{Manifest, Needs, Quota, Role, TemplateSettings};
-use regent_state::{Applied, Caller, Leadership, Meta, Operation, Request, RestorePlan, State};
+use regent_state::{Applied, Caller, Leadership, Meta, Operation, Request, RestoreOptions, State};
 use regent_types::{CommandId, NodeId, Revision};
 
 pub(super) const HOUR: u64 = 3_600_000;
@@ -121,12 +121,14 @@ impl Cluster {
 
     pub(super) fn restore(&mut self, backup: &State) {
         self.now += 1_000;
-        let plan = RestorePlan {
+        let successor = regent_state::Successor {
             cluster: parse(&format!("restored-{}", self.now)),
             node: NodeId(1),
             incarnation: [0; 16],
             peer: String::new(),
             http: String::new(),
+        };
+        let plan = RestoreOptions {
             at: self.now,
             above: Revision(0),
             kept_tokens: regent_state::KeptTokens::All,
@@ -135,6 +137,6 @@ impl Cluster {
             admin_token: None,
             recovery_key: None,
         };
-        self.state = backup.restored_as(&plan).unwrap();
+        self.state = backup.restored_as(&successor, &plan).unwrap();
     }
 }
