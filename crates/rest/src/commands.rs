@@ -255,6 +255,7 @@ pub(super) fn view(record: &record::Command) -> api::Command {
 #[cfg(test)]
 mod tests {
     use regent_state::record::{Deadline, Timestamp};
+    use regent_types::Revision;
 
     use super::*;
 
