@@ -87,7 +87,7 @@ impl State {
         self.now = self.now.max(self.cluster_time(meta.at));
         let mut journal = Journal::default();
         let applied = self.handle(meta, request, &mut journal);
-        let changes = codec::encode(level, &journal.finish(self))?;
+        let changes = codec::encode(level, &journal.finish(self, level))?;
         self.digest = digest_after(&changes);
         Ok(Evaluation {
             revision: self.revision,
@@ -113,7 +113,7 @@ impl State {
             return applied;
         }
         let mut txn = Txn::new(self, journal, meta.leadership, actor);
-        let applied = request.operation.execute(&mut txn);
+        let applied = txn.run(|txn| request.operation.execute(txn));
         if let Some(Idempotency { key, body }) = request.idempotency
             && is_final(&applied)
         {
@@ -337,6 +337,24 @@ mod tests {
             EvaluationError::Panicked("PutTemplate".to_owned())
         );
         evaluate(Draft::of(&state), put("a")).unwrap();
+    }
+
+    /// Half of an operation would be replicated, and reported as refused.
+    #[test]
+    #[should_panic(expected = "a rule has changed records before its rejection")]
+    fn rejection_after_a_write_fails_the_evaluation() {
+        let mut state = initialized();
+        let mut journal = Journal::default();
+        let mut txn = Txn::new(
+            &mut state,
+            &mut journal,
+            Leadership::default(),
+            Actor::Node(NodeId(1)),
+        );
+        let _ = txn.run(|txn| {
+            put("a").execute(txn)?;
+            Err(Rejection::Superseded)
+        });
     }
 
     /// Otherwise a retry with the same key could never succeed.

@@ -197,7 +197,7 @@ impl State {
         fail_commands(&mut txn);
         replace_tokens(&mut txn, options, admin);
 
-        let changes = codec::encode(supported_level(), &journal.finish(&draft));
+        let changes = codec::encode(supported_level(), &journal.finish(&draft, supported_level()));
         let mut state = self.clone();
         let installed = changes.and_then(|changes| state.install(&changes));
         let _ = installed.expect("a program can encode and install its own changes");

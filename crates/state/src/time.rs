@@ -73,6 +73,14 @@ pub struct Correction {
 }
 
 impl Correction {
+    /// Moves the end of a pause, unless it has passed and stays in the past. So a restart logs no record that only waits for its turn.
+    pub(crate) fn pause(self, end: &mut Deadline) {
+        let is_running = end.0.saturating_add_signed(self.by_ms) > self.now.0;
+        if is_running || *end > self.now {
+            end.correct(self);
+        }
+    }
+
     /// Moves an expiry if the creation of its record is moved. Call it before the creation is corrected.
     pub(crate) fn expiry(self, created_at: Timestamp, at: &mut Option<Timestamp>) {
         if let Some(at) = at

@@ -3,7 +3,7 @@
 //! Each method changes one record together with everything that depends on it: indexes, usage of agent and user, event,
 //! change set. So a handler cannot forget any of them.
 //!
-//! Handlers must check everything before the first change, because a rejection does not undo it.
+//! Handlers must check everything before the first change, because a rejection does not undo it. [`Txn::run`] enforces that.
 
 mod correction;
 mod journal;
@@ -15,7 +15,7 @@ use regent_types::{HomeId, Revision};
 pub(crate) use self::journal::Journal;
 use crate::actor::Actor;
 use crate::meta::Leadership;
-use crate::outcome::Rejection;
+use crate::outcome::{Applied, Rejection};
 use crate::policy::{self, Permission};
 use crate::record::{Charge, Timestamp, Usage};
 use crate::state::State;
@@ -48,6 +48,19 @@ impl<'a> Txn<'a> {
             journal,
             seqs: 0,
         }
+    }
+
+    /// Runs the rule of an operation.
+    ///
+    /// # Panics
+    /// The rule rejects the operation after a change. As after any panic, the request fails and the draft is discarded.
+    pub(crate) fn run(&mut self, rule: impl FnOnce(&mut Self) -> Applied) -> Applied {
+        let applied = rule(self);
+        assert!(
+            applied.is_ok() || self.journal.is_empty(),
+            "a rule has changed records before its rejection"
+        );
+        applied
     }
 
     /// Returns the cluster time. Only [`Txn::correct_time`] can set it back.

@@ -5,13 +5,14 @@
 
 use std::sync::Arc;
 
+use regent_types::level::Since;
 use regent_types::{CommandId, HomeId, Revision, TokenId};
 use serde::{Deserialize, Serialize};
 
 use super::idempotency::RecordedResult;
 use super::tables::{AnyKey, AnyRecord, EventKind};
 use crate::outcome::Applied;
-use crate::record::Session;
+use crate::record::{Command, CommandState, Payload, Session};
 use crate::usage::NewUsage;
 
 /// Position in [`ChangeSet::puts`].
@@ -46,6 +47,50 @@ pub(crate) enum Put {
     Whole(AnyRecord),
     /// A session without the text of its manifest.
     Session(Arc<Session>, ManifestSource),
+    #[serde(serialize_with = "Since::<3>::variant")]
+    Command(Box<CommandChange>),
+}
+
+/// A version of a custom command, without the texts that the state before the set has: the payload, and the result if it has one.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct CommandChange(Command);
+
+impl CommandChange {
+    /// Feature level from which sets can have it.
+    pub(crate) const LEVEL: u32 = 3;
+
+    /// Returns `None` unless `stored` has the texts of `command`.
+    pub(crate) fn between(stored: &Command, command: &Command) -> Option<Box<Self>> {
+        let has_same_result =
+            !matches!(stored.state, CommandState::Completed { .. }) || stored.state == command.state;
+        if stored.custom().is_none() || stored.payload != command.payload || !has_same_result {
+            return None;
+        }
+        let mut change = Command {
+            payload: Payload::None,
+            ..command.clone()
+        };
+        if let (CommandState::Completed { .. }, CommandState::Completed { result, .. }) =
+            (&stored.state, &mut change.state)
+        {
+            *result = Box::default();
+        }
+        Some(Box::new(Self(change)))
+    }
+
+    pub(crate) fn id(&self) -> &CommandId {
+        &self.0.id
+    }
+
+    /// Undoes [`Self::between`]. Both versions then share the payload in memory.
+    pub(crate) fn with_texts_of(self, stored: &Command) -> Command {
+        let mut command = self.0;
+        command.payload = stored.payload.clone();
+        if matches!(stored.state, CommandState::Completed { .. }) {
+            command.state = stored.state.clone();
+        }
+        command
+    }
 }
 
 /// Record that has the manifest of a session, in the state before the set.
@@ -78,6 +123,9 @@ pub(crate) enum EventRecord {
     Put(PutIndex),
     /// A record that was removed, only read, or changed again afterwards.
     Whole(AnyRecord),
+    /// Such a version of a custom command.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    Command(Box<CommandChange>),
 }
 
 /// Returns the digest of the state after the change set with these bytes. They contain the previous digest.

@@ -11,7 +11,7 @@ use regent_faults::Fault;
 pub use regent_types::consensus::Installation;
 
 use super::changes::{
-    ChangeSet, EventRecord, ManifestSource, NewEvent, NewResult, Put, PutIndex, digest_after,
+    ChangeSet, CommandChange, EventRecord, ManifestSource, NewEvent, NewResult, Put, PutIndex, digest_after,
 };
 use super::codec::{self, CodecError};
 use super::events::{EVENT_RETENTION_MS, MAX_EVENT_BYTES, MAX_EVENTS};
@@ -104,12 +104,18 @@ impl State {
                 Arc::make_mut(&mut session).manifest.text = text;
                 AnyRecord::Session(session)
             }
+            Put::Command(change) => self.resolve_command(*change)?,
         };
         if let AnyRecord::Cluster(cluster) = &record {
             check_level(cluster.feature_level)?;
         }
         self.share(&mut record);
         Ok(record)
+    }
+
+    fn resolve_command(&self, change: CommandChange) -> Result<AnyRecord, CodecError> {
+        let stored = self.command(change.id()).ok_or(CodecError::Reference)?;
+        Ok(AnyRecord::Command(Arc::new(change.with_texts_of(stored))))
     }
 
     fn resolve_result(&self, result: &NewResult, puts: &[AnyRecord]) -> Result<Applied, CodecError> {
@@ -141,13 +147,13 @@ impl State {
         record: EventRecord,
         puts: &[AnyRecord],
     ) -> Result<AnyRecord, CodecError> {
-        match record {
-            EventRecord::Put(index) => Ok(put_at(puts, index)?.for_event()),
-            EventRecord::Whole(mut record) => {
-                self.share(&mut record);
-                Ok(record)
-            }
-        }
+        let mut record = match record {
+            EventRecord::Put(index) => return Ok(put_at(puts, index)?.for_event()),
+            EventRecord::Whole(record) => record,
+            EventRecord::Command(change) => self.resolve_command(*change)?,
+        };
+        self.share(&mut record);
+        Ok(record)
     }
 
     fn share(&mut self, record: &mut AnyRecord) {

@@ -121,6 +121,7 @@ pub(crate) fn share_with_current(tables: &Tables, record: &mut AnyRecord) {
             let command = Arc::make_mut(command);
             if let Some(current) = current {
                 command.id = current.id.clone();
+                share_if_equal(&mut command.payload, &current.payload);
             }
             if let Some(name) = &mut command.session
                 && let Some(session) = tables.session(name)

@@ -22,6 +22,7 @@ use super::idempotency::RecordedResult;
 use super::share::{RecentValues, share_with_current};
 use super::tables::{AnyRecord, Writable as _};
 use crate::event::{Event, EventId};
+use crate::outcome::Outcome;
 use crate::record::Command;
 use crate::state::State;
 
@@ -324,7 +325,12 @@ impl StateBuilder {
                 Command::table_mut(&mut state.tables).insert(r.id.clone(), r);
             }
             Item::Record(record) => state.tables.insert_any(record, &mut state.index),
-            Item::RecordedResult(r) => state.recorded.insert(&r),
+            Item::RecordedResult(mut r) => {
+                if let Ok(Outcome::Record(record)) = &mut Arc::make_mut(&mut r).applied {
+                    share_with_current(&state.tables, record);
+                }
+                state.recorded.insert(&r);
+            }
             Item::Event(id, mut r) => {
                 share_with_current(&state.tables, &mut Arc::make_mut(&mut r).record);
                 let is_next = if id < state.events_floor {

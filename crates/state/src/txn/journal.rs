@@ -10,7 +10,9 @@ use crate::actor::Actor;
 use crate::outcome::{Applied, Outcome};
 use crate::record::Session;
 use crate::state::State;
-use crate::store::changes::{ChangeSet, EventRecord, ManifestSource, NewEvent, NewResult, Put, PutIndex};
+use crate::store::changes::{
+    ChangeSet, CommandChange, EventRecord, ManifestSource, NewEvent, NewResult, Put, PutIndex,
+};
 use crate::store::tables::{AnyKey, AnyRecord, EventKind};
 use crate::usage::NewUsage;
 
@@ -48,8 +50,16 @@ impl Journal {
         self.events.push((kind, record, reason));
     }
 
-    /// Returns the changes that have led to `state`, which still has the digest from before them.
-    pub(crate) fn finish(mut self, state: &State) -> ChangeSet {
+    /// Returns true if nothing was written or emitted.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.written.is_empty()
+            && self.charged.is_empty()
+            && self.results.is_empty()
+            && self.events.is_empty()
+    }
+
+    /// Returns the changes that have led to `state`, which still has the digest from before them. They will be encoded at `level`.
+    pub(crate) fn finish(mut self, state: &State, level: u32) -> ChangeSet {
         let mut removals = Vec::new();
         let mut records = Vec::new();
         for (key, old) in &self.written {
@@ -76,7 +86,10 @@ impl Journal {
             record: match (record.without_credentials(), records.index_of(&record)) {
                 (Some(cleaned), _) => EventRecord::Whole(cleaned),
                 (None, Some(index)) => EventRecord::Put(index),
-                (None, None) => EventRecord::Whole(record.for_event()),
+                (None, None) => match self.command_change(&record, level) {
+                    Some(change) => EventRecord::Command(change),
+                    None => EventRecord::Whole(record.for_event()),
+                },
             },
             reason,
         });
@@ -92,7 +105,7 @@ impl Journal {
             puts: records
                 .0
                 .iter()
-                .map(|(_, record)| self.put(state, record))
+                .map(|(_, record)| self.put(state, record, level))
                 .collect(),
             usages: only_charged.filter_map(|key| usage(state, key)).collect(),
             removed_results,
@@ -103,13 +116,27 @@ impl Journal {
         }
     }
 
-    fn put(&self, state: &State, record: &AnyRecord) -> Put {
+    fn put(&self, state: &State, record: &AnyRecord, level: u32) -> Put {
         if let AnyRecord::Session(session) = record
             && let Some(source) = self.manifest_source(state, session)
         {
             return Put::Session(Arc::new(session.without_manifest()), source);
         }
-        Put::Whole(record.clone())
+        match self.command_change(record, level) {
+            Some(change) => Put::Command(change),
+            None => Put::Whole(record.clone()),
+        }
+    }
+
+    /// Returns the short form of a command that existed before the transaction.
+    fn command_change(&self, record: &AnyRecord, level: u32) -> Option<Box<CommandChange>> {
+        if level >= CommandChange::LEVEL
+            && let AnyRecord::Command(command) = record
+            && let Some(Some(AnyRecord::Command(stored))) = self.written.get(&record.key())
+        {
+            return CommandChange::between(stored, command);
+        }
+        None
     }
 
     /// Returns a record that had the manifest of the session before the transaction.

@@ -16,6 +16,7 @@ mod names;
 mod next_action;
 mod one_run;
 mod origins;
+mod payloads;
 mod properties;
 mod reservations;
 mod restore;

@@ -114,6 +114,16 @@ impl Command {
         }
     }
 
+    /// Returns the size of its payload and its result.
+    pub fn text_bytes(&self) -> usize {
+        let payload = self.custom().map_or(0, |custom| custom.json.len());
+        if let CommandState::Completed { result, .. } = &self.state {
+            payload + result.len()
+        } else {
+            payload
+        }
+    }
+
     /// Returns the time from which it may be sent, if it waits to be sent or resent.
     pub fn backoff(&self) -> Option<Deadline> {
         match &self.state {
@@ -152,7 +162,7 @@ impl Record for Command {
 impl Correct for Command {
     fn correct(&mut self, correction: Correction) {
         match &mut self.state {
-            CommandState::Pending { not_before } => not_before.correct(correction),
+            CommandState::Pending { not_before } => correction.pause(not_before),
             CommandState::Sent { at, deadline, .. } | CommandState::Acknowledged { at, deadline, .. } => {
                 at.correct(correction);
                 deadline.correct(correction);
