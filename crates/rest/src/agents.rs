@@ -32,7 +32,8 @@ use crate::users::{allocated, names};
 
 /// List agents
 ///
-/// Sorted by id. Requires the role operator; an agent's token sees only that agent.
+/// Sorted by id. Requires the role operator; an agent's token sees only that agent. A page ends before `limit` if its metadata
+/// have 2 MiB.
 #[utoipa::path(get, path = "/api/v1/agents", tag = "agents", operation_id = "listAgents",
     params(PageQuery),
     responses((status = 200, description = "One page", body = api::AgentList), ReadProblems))]
@@ -43,7 +44,12 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
     let own = |agent: &&Arc<record::Agent>| snapshot.may(Permission::ReadAgent(&agent.id));
     let agents = snapshot.state().agents();
     let records = |keys: Keys<'_>| agents.range::<_, str>(keys).map(|(_, agent)| agent).filter(own);
-    let (records, total, next_cursor) = page.take(records, |agent| agent.id.to_string());
+    let (records, total, next_cursor) = page.take_large(
+        None,
+        records,
+        |agent| agent.id.to_string(),
+        |agent| agent.metadata.len(),
+    );
     let agents = live_views(&request, &snapshot, &records).await;
     let body = api::AgentList {
         agents,

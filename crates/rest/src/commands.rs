@@ -20,7 +20,7 @@ use regent_state::{Operation, Permission, State};
 use regent_types::command::{self as api, CommandStatus};
 use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, CommandId, SessionName, Time};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 use utoipa::IntoParams;
 
@@ -43,6 +43,7 @@ regent_node::list_query! {
 /// List commands
 ///
 /// Sorted by creation, oldest first. Users see those that they have sent and those of their own sessions, operators all.
+/// A page ends before `limit` if its payloads and results have 2 MiB.
 #[utoipa::path(get, path = "/api/v1/commands", tag = "commands", operation_id = "listCommands",
     params(ListCommands),
     responses((status = 200, description = "One page", body = api::CommandList), ReadProblems))]
@@ -66,13 +67,30 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
         let before = records.partition_point(|command| !contains(keys, &key(command)));
         records.into_iter().skip(before)
     };
-    let (records, total, next_cursor) = page.take(records, key);
-    let commands = records.into_iter().map(|command| view(command)).collect();
-    Ok(snapshot.json(&api::CommandList {
-        commands,
+    let (records, total, next_cursor) = page.take_large(None, records, key, |command| command.text_bytes());
+    Ok(snapshot.json(&Listed {
+        commands: records,
         total,
         next_cursor,
     }))
+}
+
+/// An [`api::CommandList`] that converts one command at a time, because parsed JSON can take 30 times the memory of its text.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Listed<'a> {
+    #[serde(serialize_with = "serialize_views")]
+    commands: Vec<&'a Arc<record::Command>>,
+    total: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next_cursor: Option<String>,
+}
+
+fn serialize_views<S: Serializer>(
+    commands: &[&Arc<record::Command>],
+    serializer: S,
+) -> std::result::Result<S::Ok, S::Error> {
+    serializer.collect_seq(commands.iter().map(|command| view(command)))
 }
 
 /// Get a command
@@ -295,6 +313,24 @@ mod tests {
         let shown = serde_json::to_value(&shown).unwrap();
         assert!(shown["error"].is_null() && shown.as_object().unwrap().contains_key("error"));
         assert_eq!(shown["status"], "pending");
+    }
+
+    #[test]
+    fn page_has_the_documented_form() {
+        let command = Arc::new(command_record(CommandState::Expired { at: Timestamp(5) }, None));
+        for next_cursor in [None, Some("next".to_owned())] {
+            let documented = api::CommandList {
+                commands: vec![view(&command)],
+                total: 2,
+                next_cursor: next_cursor.clone(),
+            };
+            let listed = Listed {
+                commands: vec![&command],
+                total: 2,
+                next_cursor,
+            };
+            assert_eq!(serde_json::json!(listed), serde_json::json!(documented));
+        }
     }
 
     #[test]

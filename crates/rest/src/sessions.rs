@@ -86,7 +86,7 @@ pub(super) struct Deletion {
 
 /// List sessions
 ///
-/// Sorted by session name. Users see only their own sessions; operators see all.
+/// Sorted by session name. Users see only their own sessions; operators see all. A page ends before `limit` if its metadata have 2 MiB.
 #[utoipa::path(get, path = "/api/v1/sessions", tag = "sessions", operation_id = "listSessions",
     params(ListSessions),
     responses((status = 200, description = "One page", body = api::SessionList), ReadProblems))]
@@ -122,7 +122,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
         tag: query.tag.as_deref(),
     };
     let state = snapshot.state();
-    let (records, total, next_cursor) = page.take_counted(
+    let (records, total, next_cursor) = page.take_large(
         state.count_found(&filter),
         |keys| {
             state
@@ -130,6 +130,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
                 .filter(|session| !query.shared || snapshot.may(Permission::OpenSessionPage(session)))
         },
         |session| session.name.to_string(),
+        |session| session.metadata.len(),
     );
     let names: Vec<SessionName> = records.iter().map(|record| record.name.clone()).collect();
     let active = last_activity(&request, &snapshot, &names).await;

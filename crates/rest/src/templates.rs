@@ -44,8 +44,6 @@ const MAX_RUNTIME_BYTES: usize = 253;
 const MAX_ITEMS: usize = 128;
 /// Length of one entry in bytes: an argument, a variable's value, a mount path.
 const MAX_ITEM_BYTES: usize = 8 << 10;
-/// Bytes of icons and manifests after which a page of templates ends.
-const MAX_PAGE_BYTES: usize = 2 << 20;
 /// Default CPU of a session in thousandths of a core.
 const DEFAULT_CPU: u64 = 500;
 /// Default memory of a session in bytes.
@@ -77,13 +75,9 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
         found.filter(|template| snapshot.may(Permission::UseTemplate(template)))
     };
     let key = |template: &&Arc<record::Template>| template.name.to_string();
-    let mut bytes = 0;
-    let fitting = page.take(records, key).0.into_iter().take_while(|template| {
-        bytes += template.manifest.text.len() + template.settings.icon_bytes();
-        bytes <= MAX_PAGE_BYTES
-    });
-    let page = page.shortened(fitting.count());
-    let (records, total, next_cursor) = page.take(records, key);
+    let bytes =
+        |template: &&Arc<record::Template>| template.manifest.text.len() + template.settings.icon_bytes();
+    let (records, total, next_cursor) = page.take_large(None, records, key, bytes);
     let templates = records
         .into_iter()
         .filter_map(|template| view_for_caller(&snapshot, template))

@@ -15,6 +15,8 @@ use super::error::{ApiError, Result};
 const DEFAULT_LIMIT: usize = 100;
 /// Maximum page size, which bounds the cost of one response.
 pub(crate) const MAX_LIMIT: usize = 1_000;
+/// Bytes of stored texts, such as payloads, at which a page ends before its limit.
+const MAX_PAGE_BYTES: usize = 2 << 20;
 /// Maximum length of a key in bytes. The longest key is a lease name: 200 characters of up to four bytes.
 const MAX_KEY_BYTES: usize = 1_024;
 
@@ -113,25 +115,17 @@ impl Page {
         I: Iterator<Item = T>,
         K: Fn(&T) -> String,
     {
-        self.take_counted(None, records, key)
+        self.take_large(None, records, key, |_| 0)
     }
 
-    /// Returns a page that starts at the same record, and has at most `limit` records.
-    #[must_use]
-    pub fn shortened(&self, limit: usize) -> Self {
-        let limit = limit.clamp(1, self.limit);
-        Self {
-            limit,
-            ..self.clone()
-        }
-    }
-
-    /// Like [`Page::take`], but does not count the records if their number is known.
-    pub fn take_counted<'a, T, K, I>(
+    /// Like [`Page::take`], for large tables and records. It does not count them if `count` is known, and the page ends with the
+    /// record at which their `bytes` reach 2 MiB.
+    pub fn take_large<'a, T, K, I>(
         &'a self,
         count: Option<usize>,
         records: impl FnOnce(Keys<'a>) -> I,
         key: K,
+        bytes: impl Fn(&T) -> usize,
     ) -> (Vec<T>, u64, Option<String>)
     where
         I: Iterator<Item = T>,
@@ -141,8 +135,16 @@ impl Page {
             Some(after) => Bound::Excluded(after.key.as_str()),
             None => Bound::Unbounded,
         };
-        let mut records = records((start, Bound::Unbounded));
-        let page: Vec<T> = records.by_ref().take(self.limit).collect();
+        let mut records = records((start, Bound::Unbounded)).fuse();
+        let mut page = Vec::new();
+        let mut page_bytes = 0;
+        while page.len() < self.limit
+            && page_bytes < MAX_PAGE_BYTES
+            && let Some(record) = records.next()
+        {
+            page_bytes += bytes(&record);
+            page.push(record);
+        }
         let more = records.next().is_some();
         let total = match (&self.after, count) {
             (_, Some(count)) => count as u64,
@@ -210,6 +212,19 @@ mod tests {
             }
         }
         assert_eq!((seen, pages), (all.into_iter().collect::<Vec<_>>(), 4));
+    }
+
+    #[test]
+    fn page_ends_at_its_bytes_and_has_at_least_one_record() {
+        let all = names(10);
+        for (bytes, expected) in [(MAX_PAGE_BYTES / 4, 4), (MAX_PAGE_BYTES + 1, 1)] {
+            let page = Page::new("numbers", None, None).unwrap();
+            let records = |keys| all.range::<str, _>(keys);
+            let (found, total, next) = page.take_large(None, records, |name| (*name).clone(), |_| bytes);
+            assert_eq!((found.len(), total), (expected, 10));
+            let (rest, ..) = take(&Page::new("numbers", None, next.as_deref()).unwrap(), &all);
+            assert_eq!(rest.len(), 10 - expected);
+        }
     }
 
     #[test]

@@ -154,6 +154,31 @@ async fn agent_with_active_sessions_needs_force_to_delete() {
     assert_eq!(node.get(&path).await.body["state"], "lost");
 }
 
+/// Regression: one page of 300 large commands took 565 MiB.
+#[tokio::test]
+async fn pages_of_large_commands_are_short_and_complete() {
+    let node = Node::start().await;
+    node.post("/api/v1/agents/register", json!({ "agentId": "away" }))
+        .await
+        .is(201);
+    for n in 0..40 {
+        let body = json!({ "action": "ping", "payload": { "n": n, "text": "x".repeat(60_000) } });
+        node.post("/api/v1/agents/away/commands", body).await.is(202);
+    }
+    let first = node.get("/api/v1/commands").await.ok(200);
+    let cursor = first["nextCursor"].as_str().unwrap();
+    let last = node
+        .get(&format!("/api/v1/commands?cursor={cursor}"))
+        .await
+        .ok(200);
+    assert_eq!((&first["total"], last.get("nextCursor")), (&json!(40), None));
+    let pages = [&first, &last].map(|page| page["commands"].as_array().unwrap());
+    assert_eq!(pages.map(Vec::len), [35, 5]);
+    for (n, command) in pages.into_iter().flatten().enumerate() {
+        assert_eq!(command["payload"]["n"], n);
+    }
+}
+
 #[tokio::test]
 async fn commands_are_queued_cancelled_and_retried() {
     let node = Node::start().await;
