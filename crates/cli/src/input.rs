@@ -8,6 +8,9 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_saphyr::NonFiniteFloatPolicy;
 use serde_saphyr::granit_parser::{Event, Parser};
 
+/// Maximum size of an input file in MiB. All templates of a full cluster, with their icons, have a third of it.
+const MAX_MIB: u64 = 256;
+
 /// Returns whether a path means standard input or output.
 pub fn is_standard(path: &Path) -> bool {
     path == Path::new("-")
@@ -22,9 +25,15 @@ pub fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     }
 }
 
-/// Reads a file as text.
+/// Reads a file as text. Refuses one that is too large or has no end.
 pub fn read(path: &Path) -> io::Result<String> {
-    io::read_to_string(open(path)?)
+    let mut file = open(path)?.take((MAX_MIB << 20) + 1);
+    let text = io::read_to_string(&mut file);
+    if file.limit() == 0 {
+        let message = format!("the file is larger than the limit of {MAX_MIB} MiB");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, message));
+    }
+    text
 }
 
 /// Returns true if a text is one JSON value.
@@ -43,8 +52,8 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> anyhow::Result<T> {
     }
 }
 
-/// Splits a stream of JSON objects or YAML documents, so that each is parsed alone. Keeps the numbers of their lines.
-pub(crate) fn documents(text: &str) -> Vec<String> {
+/// Parses each of a stream of JSON objects or YAML documents alone. Errors name the lines of the whole text.
+pub(crate) fn parse_each<T>(text: &str, parse: impl Fn(&str) -> anyhow::Result<T>) -> Vec<anyhow::Result<T>> {
     let text = text.trim_start_matches('\u{feff}');
     let mut json = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
     let json_ends = std::iter::from_fn(|| Some(json.next()?.map(|_| json.byte_offset())));
@@ -52,9 +61,15 @@ pub(crate) fn documents(text: &str) -> Vec<String> {
         .collect::<Result<Vec<_>, _>>()
         .unwrap_or_else(|_| yaml_ends(text));
     let starts = [0].into_iter().chain(ends.iter().copied());
-    let document =
-        |(start, &end): (usize, &usize)| "\n".repeat(text[..start].matches('\n').count()) + &text[start..end];
-    starts.zip(&ends).map(document).collect()
+    let mut lines_before = 0;
+    let mut results = Vec::new();
+    for (start, &end) in starts.zip(&ends) {
+        let document = &text[start..end];
+        // Only an error needs the lines before it. Adding them to each document would take quadratic time.
+        results.push(parse(document).or_else(|_| parse(&("\n".repeat(lines_before) + document))));
+        lines_before += document.matches('\n').count();
+    }
+    results
 }
 
 /// Returns the offsets at which the documents of YAML end. The one with a syntax error extends to the end of the text.
@@ -75,4 +90,24 @@ fn yaml_ends(text: &str) -> Vec<usize> {
     }
     ends.push(text.len());
     ends
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[cfg(unix)]
+    fn endless_file_is_refused() {
+        let error = read(Path::new("/dev/zero")).unwrap_err();
+        assert_eq!(error.to_string(), "the file is larger than the limit of 256 MiB");
+    }
+
+    #[test]
+    fn valid_documents_are_parsed_once() {
+        let text = "---\na: 1\n".repeat(100);
+        let lengths = parse_each(&text, |document| Ok(document.len()));
+        assert_eq!(lengths.len(), 100);
+        assert_eq!(lengths.into_iter().flatten().sum::<usize>(), text.len());
+    }
 }

@@ -140,8 +140,8 @@ impl Report {
             return Ok(());
         }
         let mut has_skipped = false;
-        for text in input::documents(&input::read(path)?) {
-            for body in manifests(&text).unwrap_or_else(|error| {
+        for parsed in input::parse_each(&input::read(path)?, manifests) {
+            for body in parsed.unwrap_or_else(|error| {
                 self.fail(path, error);
                 Vec::new()
             }) {
@@ -277,10 +277,7 @@ mod tests {
     use super::*;
 
     fn all(text: &str) -> Vec<anyhow::Result<Vec<Value>>> {
-        input::documents(text)
-            .iter()
-            .map(|text| manifests(text))
-            .collect()
+        input::parse_each(text, manifests)
     }
 
     #[test]
