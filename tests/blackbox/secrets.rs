@@ -190,8 +190,8 @@ async fn prompt_keeps_a_pasted_key_from_the_shell() {
     let dev = Dev::single();
     for (name, pasted, status) in [
         ("key", "begin\rbody\r\rend\r\x04", 0),
-        ("word", "one lineä\x7f\r\n\x04", 0),
-        ("given-up", "begin\r\x03", 1),
+        ("word", "typo\x15one lineä\x7f\r\n\x04", 0),
+        ("given-up", "begin\r\x03rest\r", 1),
     ] {
         let log = dev.path().join(name);
         let line = format!(

@@ -5,8 +5,8 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use serde::de::{DeserializeOwned, IgnoredAny};
-use serde_saphyr::NonFiniteFloatPolicy;
 use serde_saphyr::granit_parser::{Event, Parser};
+use serde_saphyr::{NonFiniteFloatPolicy, UserMessageFormatter};
 
 /// Maximum size of an input file in MiB. All templates of a full cluster, with their icons, have a third of it.
 const MAX_MIB: u64 = 256;
@@ -48,7 +48,8 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> anyhow::Result<T> {
     } else {
         // Keeps texts such as the commit `1e5678`.
         let options = serde_saphyr::options! { non_finite_float_policy: NonFiniteFloatPolicy::AsString };
-        Ok(serde_saphyr::from_str_with_options(text, options)?)
+        serde_saphyr::from_str_with_options(text, options)
+            .map_err(|error| anyhow::anyhow!(error.render_with_formatter(&UserMessageFormatter)))
     }
 }
 
@@ -56,10 +57,15 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> anyhow::Result<T> {
 pub(crate) fn parse_each<T>(text: &str, parse: impl Fn(&str) -> anyhow::Result<T>) -> Vec<anyhow::Result<T>> {
     let text = text.trim_start_matches('\u{feff}');
     let mut json = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
-    let json_ends = std::iter::from_fn(|| Some(json.next()?.map(|_| json.byte_offset())));
-    let ends = json_ends
-        .collect::<Result<Vec<_>, _>>()
-        .unwrap_or_else(|_| yaml_ends(text));
+    let json_ends = std::iter::from_fn(|| json.next()?.ok().map(|_| json.byte_offset()));
+    // YAML can begin with a quoted key, which is a JSON value too.
+    let mut ends: Vec<usize> = json_ends
+        .take_while(|&end| text[..end].ends_with(['}', ']']))
+        .collect();
+    let json_end = ends.last().copied().unwrap_or(0);
+    if !text[json_end..].trim().is_empty() {
+        ends.extend(yaml_ends(&text[json_end..]).iter().map(|end| json_end + end));
+    }
     let starts = [0].into_iter().chain(ends.iter().copied());
     let mut lines_before = 0;
     let mut results = Vec::new();

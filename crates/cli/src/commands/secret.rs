@@ -15,6 +15,7 @@ use crate::output::{self, Format};
 const MAX_INPUT_BYTES: u64 = 64 << 10;
 const CTRL_C: u8 = 3;
 const CTRL_D: u8 = 4;
+const CTRL_U: u8 = 21;
 const BACKSPACE: u8 = 8;
 const DELETE: u8 = 127;
 
@@ -128,6 +129,7 @@ fn ask_for_value(name: &SecretName) -> io::Result<Vec<u8>> {
         match key[0] {
             CTRL_C => break Err(io::Error::other("interrupted; nothing was stored")),
             CTRL_D => break Ok(value),
+            CTRL_U => value.clear(),
             // The rest of an overlong paste must not reach the shell either.
             _ if value.len() as u64 >= MAX_INPUT_BYTES => {}
             BACKSPACE | DELETE => value.truncate(

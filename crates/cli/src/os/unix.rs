@@ -85,8 +85,8 @@ impl RawTerminal {
 
 impl Drop for RawTerminal {
     fn drop(&mut self) {
-        // Fails only if the terminal was closed.
-        let _ = tcsetattr(stdin(), OptionalActions::Drain, &self.before);
+        // Discards unread keys, such as the rest of a pasted secret, which the shell would run. Fails only if the terminal was closed.
+        let _ = tcsetattr(stdin(), OptionalActions::Flush, &self.before);
     }
 }
 

@@ -51,10 +51,15 @@ pub async fn apply(client: &Client, paths: &[PathBuf], dry_run: bool) -> anyhow:
             Ok(()) => {}
         }
     }
-    ensure!(
-        !documents.is_empty() || report.failures > 0,
-        "found no manifest; in folders, the names of their files must end with .yaml, .yml or .json"
-    );
+    if documents.is_empty() && report.failures == 0 {
+        let names: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
+        let hint = if paths.iter().any(|path| path.is_dir()) {
+            "; in folders, the names of their files must end with .yaml, .yml or .json"
+        } else {
+            ""
+        };
+        anyhow::bail!("found no manifest in {}{hint}", names.join(", "));
+    }
 
     let icons = Icons::new();
     let loads = futures::stream::iter(&mut documents).map(|document| document.load_icon(&icons));
@@ -293,6 +298,11 @@ mod tests {
             format!("%YAML 1.2\n--- {flow}\n...\n{block}").replace('\n', "\r\n"),
             format!("{expected}\n{printed:#}"),
             format!("{expected}\n---\n{expected}"),
+            format!(
+                "{expected} # one\n...\n{}",
+                block.replace("metadata", "\"metadata\"")
+            ),
+            format!("{}---\n{expected}\n", block.replace("metadata", "\"metadata\"")),
             format!("[{expected}, {printed}]"),
             format!("kind: List\nitems: [{expected}, {flow}]"),
             format!("- {flow}\n- {flow}"),
@@ -323,6 +333,17 @@ mod tests {
         assert!(results[0].is_err() && results[1].is_ok());
         let error = results[2].as_ref().unwrap_err().to_string();
         assert!(error.contains("line 6"), "{error}");
+        let error = results[0].as_ref().unwrap_err().to_string();
+        assert!(
+            error.contains("duplicate mapping key `a` is not allowed"),
+            "{error}"
+        );
+
+        let valid = r#"{"metadata": {"name": "a"}, "spec": {}}"#;
+        let results = all(&format!("{valid}\n{valid}\n{{\"spec\" {{}}}}\n"));
+        assert!(results[0].is_ok() && results[1].is_ok());
+        let error = results[2].as_ref().unwrap_err().to_string();
+        assert!(error.contains("line 3"), "{error}");
         for text in [
             r#"{"metadata":{"name":"a"},"spec":{"allowExec":false,"allowExec":true}}"#,
             r#"{"name":"b","manifest":{"metadata":{"name":"a"},"spec":{}}}"#,
