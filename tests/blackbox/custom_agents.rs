@@ -80,6 +80,26 @@ async fn bad_handler_fails_only_its_command() {
 }
 
 #[tokio::test]
+async fn removed_result_is_an_error_and_its_command_can_be_deleted() {
+    let dev = Dev::single();
+    let replica = serve(echo_agent(client_of_agent(&dev).await));
+    let echo = CreateCommand::new("echo", "x".repeat(1_000).into());
+    let completed = dev.client().send_command(&own(), &echo).await.unwrap();
+    assert!(!completed.trimmed);
+    drop(replica);
+    assert_eq!(dev.cli(&["agent", "delete", "own", "--force"]).0, 0);
+
+    let id = completed.command_id;
+    let Err(Error::ResultRemoved(trimmed)) = dev.client().wait_for_command(&id).await else {
+        panic!("the result must be reported as removed");
+    };
+    assert_eq!((trimmed.payload, trimmed.result), (Value::Null, Value::Null));
+    assert_eq!(dev.cli(&["command", "delete", id.as_str()]).0, 0);
+    let missing = dev.client().command(&id).await.unwrap_err();
+    assert_eq!(missing.code(), Some(Code::CommandNotFound));
+}
+
+#[tokio::test]
 async fn agent_gets_no_sessions_and_ends_if_it_is_refused() {
     let dev = Dev::single();
     let client = client_of_agent(&dev).await;

@@ -152,6 +152,21 @@ async def test_commands_for_an_offline_agent_expire_or_are_cancelled(cluster: Cl
         await commands.wait(command_id)
 
 
+async def test_removed_result_is_an_error(cluster: Cluster) -> None:
+    agent = Client(cluster.urls, cluster.agent_token("wordy")).agent("wordy", ttl=60)
+    agent.on("talk")(lambda _: "x" * 1000)
+    commands = AsyncClient(cluster.urls, cluster.token).commands
+    async with serving(agent._inner):
+        command_id = await commands.create("wordy", "talk")
+        assert await commands.wait(command_id) == "x" * 1000
+    cluster.cli("agent", "delete", "wordy", "--force")
+    with pytest.raises(errors.ResultRemoved, match="has completed, but"):
+        await commands.wait(command_id)
+    await commands.delete(command_id)
+    with pytest.raises(errors.NotFound):
+        await commands.get(command_id)
+
+
 def test_agent_ends_only_with_errors_that_retries_cannot_solve(cluster: Cluster) -> None:
     token = cluster.agent_token("mistaken")
     with pytest.raises(errors.Unauthenticated):

@@ -91,7 +91,7 @@ function CommandButton({ command }: { command: Command }) {
       </button>
     );
   }
-  if (['failed', 'cancelled', 'expired'].includes(command.status)) {
+  if (['failed', 'cancelled', 'expired'].includes(command.status) && !command.trimmed) {
     return (
       <button type="button" onClick={() => act('retry')} aria-label={`Retry ${name}`}>
         Retry

@@ -60,12 +60,15 @@ impl Client {
     /// Waits until a command has completed, without a time limit. Returns its latest record.
     ///
     /// # Errors
-    /// [`Error::CommandFailed`] if it has failed, has expired or was cancelled, and those of [`Client::command`].
+    /// [`Error::CommandFailed`] if it has failed, has expired or was cancelled; [`Error::ResultRemoved`]; and those of [`Client::command`].
     pub async fn wait_for_command(&self, id: &CommandId) -> Result<Command, Error> {
         let mut intervals = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
         loop {
             let command = self.command(id).await?;
             if command.status == CommandStatus::Completed {
+                if command.trimmed {
+                    return Err(Error::ResultRemoved(Box::new(command)));
+                }
                 return Ok(command);
             }
             if command.status.is_final() {
@@ -139,5 +142,15 @@ impl Client {
     pub async fn retry_command(&self, id: &CommandId) -> Result<Command, Error> {
         self.fetch(ApiRequest::post(["commands", id.as_str(), "retry"]))
             .await
+    }
+
+    /// Deletes a command that has ended.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators and its sender; [`Code::CommandNotFound`]; [`Code::WrongState`] if it is open.
+    pub async fn delete_command(&self, id: &CommandId) -> Result<(), Error> {
+        self.send(ApiRequest::delete(["commands", id.as_str()]))
+            .await
+            .map(drop)
     }
 }

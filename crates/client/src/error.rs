@@ -62,6 +62,9 @@ pub enum Error {
         .0.error.as_deref().unwrap_or("the agent did not acknowledge it in time")
     )]
     CommandFailed(Box<Command>),
+    /// A command has completed, but the cluster no longer has its result.
+    #[error("command {} has completed, but its result was removed to free memory", .0.command_id)]
+    ResultRemoved(Box<Command>),
     /// The connection to a program in a session broke, or its agent failed. The program may have run.
     #[error("{0}")]
     Program(String),
@@ -88,6 +91,7 @@ impl Error {
             | Self::SessionEnded(_)
             | Self::SessionReplaced(_)
             | Self::CommandFailed(_)
+            | Self::ResultRemoved(_)
             | Self::Program(_)
             | Self::Configuration(_) => false,
         }
@@ -103,6 +107,7 @@ impl Error {
             Self::SessionEnded(_)
             | Self::SessionReplaced(_)
             | Self::CommandFailed(_)
+            | Self::ResultRemoved(_)
             | Self::Configuration(_) => false,
         }
     }
@@ -122,6 +127,7 @@ impl Error {
             | Self::SessionEnded(_)
             | Self::SessionReplaced(_)
             | Self::CommandFailed(_)
+            | Self::ResultRemoved(_)
             | Self::Program(_)
             | Self::Configuration(_) => None,
         }

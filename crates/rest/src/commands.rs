@@ -218,6 +218,18 @@ pub(super) async fn retry(Name(id): Name<CommandId>, _: NoQuery, request: WriteR
     command_reply(StatusCode::ACCEPTED, &done)
 }
 
+/// Delete a command
+///
+/// Answers 409 unless the command has ended. Requires its sender, or an operator.
+#[utoipa::path(delete, path = "/api/v1/commands/{id}", tag = "commands", operation_id = "deleteCommand",
+    params(("id" = CommandId, Path, description = "Command id"),
+        ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
+    responses((status = 204, description = "The command was deleted"), WriteProblems))]
+pub(super) async fn delete(Name(id): Name<CommandId>, _: NoQuery, request: WriteRequest) -> Result<Response> {
+    let done = request.propose(Operation::DeleteCommand(id)).await?;
+    Ok(response::no_content(done.revision))
+}
+
 fn command_reply(status: StatusCode, done: &Committed) -> Result<Response> {
     let record = done.record::<record::Command>()?;
     Ok(response::record(
@@ -250,7 +262,7 @@ pub(super) fn view(record: &record::Command) -> api::Command {
         session_id: record.session.clone(),
         action: record.action.as_str().to_owned(),
         payload: match &record.payload {
-            record::Payload::None => Value::Null,
+            record::Payload::None | record::Payload::Trimmed(_) => Value::Null,
             record::Payload::Custom(custom) => stored_json::parse(&custom.json),
             record::Payload::CreateHome(id)
             | record::Payload::UseHome(id)
@@ -267,6 +279,7 @@ pub(super) fn view(record: &record::Command) -> api::Command {
         acknowledged_at: record.acknowledged_at.map(Time::from),
         completed_at: record.state.ended_at().map(Time::from),
         result,
+        trimmed: record.is_trimmed(),
     }
 }
 

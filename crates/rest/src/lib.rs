@@ -116,7 +116,7 @@ fn routes() -> OpenApiRouter<Handles> {
             regent_save_stores::jobs::add_file
         ))
         .routes(routes!(commands::list))
-        .routes(routes!(commands::get))
+        .routes(routes!(commands::get, commands::delete))
         .routes(routes!(commands::cancel))
         .routes(routes!(commands::retry))
         .routes(routes!(leases::list))

@@ -73,6 +73,16 @@ pub const MAX_QUEUE_FOR_SENDERS: usize = MAX_QUEUE / 2;
 pub const MAX_OPEN_COMMANDS_EACH: usize = 100;
 /// Maximum number of commands per sender. Beyond it, the oldest ended one is deleted.
 pub const MAX_SENT_COMMANDS_EACH: usize = 1_000;
+/// Maximum size of the payloads of open commands in bytes, per user of any role. Fits a thousand of the largest.
+pub const MAX_OPEN_COMMAND_BYTES_EACH: u64 = 64 << 20;
+/// Size of the payloads and results of ended commands per user, from which the oldest ones are removed.
+pub const MAX_ENDED_COMMAND_BYTES_EACH: u64 = 8 << 20;
+/// The same for all users together. Beyond it, each gets an equal share.
+pub const MAX_ENDED_COMMAND_BYTES: u64 = 256 << 20;
+/// Time for which a result stays in spite of these limits, so that its sender can read it.
+pub const MIN_RESULT_RETENTION_MS: u64 = 60_000;
+/// Size of all payloads and results from which commands are refused: a quarter of the memory that the chart gives a node.
+pub const MAX_COMMAND_BYTES: u64 = 1 << 30;
 /// Maximum number of sessions per `PlaceQueued`, which bounds the time to apply it.
 pub const MAX_PLACED_AT_ONCE: usize = 256;
 /// Maximum number of tags per session.

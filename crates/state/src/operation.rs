@@ -508,6 +508,9 @@ pub enum Operation {
     /// Changes some limits of a user's quota, or of the default quota.
     #[serde(serialize_with = "Since::<3>::variant")]
     ChangeQuota(ChangeQuota),
+    /// Deletes a command that has ended.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    DeleteCommand(CommandId),
 }
 
 impl Operation {
@@ -700,6 +703,7 @@ impl Operation {
             Self::CommandOverdue { id, changed } => commands::delivery::overdue(txn, id, *changed),
             Self::CancelCommand { id } => commands::requests::cancel(txn, id),
             Self::RetryCommand { id } => commands::requests::retry(txn, id),
+            Self::DeleteCommand(id) => commands::requests::delete(txn, id),
             Self::AcquireLease { name, holder, ttl_ms } => leases::acquire(txn, name, holder, *ttl_ms),
             Self::ReleaseLease { name, token } => leases::release(txn, name, *token),
             Self::RevokeLease { name, reason } => leases::revoke(txn, name, reason),

@@ -73,6 +73,7 @@ pub enum Permission<'a> {
     SendSessionAction,
     CancelCommand(&'a Command),
     RetryCommand,
+    DeleteCommand(&'a Command),
 
     HoldLease(&'a LeaseName),
     /// Renewing or releasing a lease of this owner.
@@ -459,6 +460,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::SendSessionAction => operator(false, "send the actions of sessions as commands"),
         P::CancelCommand(command) => operator(has_sent(command), "cancel commands that it has not sent"),
         P::RetryCommand => operator(false, "retry commands"),
+        P::DeleteCommand(command) => operator(has_sent(command), "delete commands that it has not sent"),
 
         // Another holder would prevent the agent's own connections from leading.
         P::HoldLease(name) if name.as_str().starts_with("agent/") => Err(Denial::Other(format!(

@@ -5,6 +5,7 @@
 
 use regent_types::{CommandId, HomeId, SessionName, TokenId};
 
+use crate::core::commands::trim;
 use crate::core::tokens;
 use crate::limits::ENDED_RETENTION_MS;
 use crate::outcome::{Applied, Outcome};
@@ -26,6 +27,8 @@ const SLACK_MS: u64 = 60_000;
 /// A record whose retention has ended.
 enum Expired {
     Command(CommandId),
+    /// The payload and the result of a command.
+    Texts(CommandId),
     Session(SessionName),
     Home(HomeId),
     IdempotencyKey([u8; 16]),
@@ -59,6 +62,7 @@ impl State {
                 .map(|(at, id)| (*at, Expired::Home(*id))),
             key.map(|(at, key)| (at.plus(IDEMPOTENCY_RETENTION_MS), Expired::IdempotencyKey(key))),
             token.map(|(at, id)| (at, Expired::Token(id))),
+            trim::next(self, now).map(|id| (now, Expired::Texts(id.clone()))),
         ];
         let mut due = oldest
             .into_iter()
@@ -80,6 +84,7 @@ pub(crate) fn prune(txn: &mut Txn<'_>) -> Applied {
     {
         match expired {
             Expired::Command(id) => txn.remove::<Command>(EventKind::CommandDeleted, &id, ""),
+            Expired::Texts(id) => trim::trim(txn, &id),
             Expired::Session(name) => expire(txn, &name),
             Expired::Home(id) => {
                 let home = Home::clone(txn.state().require(&id)?);

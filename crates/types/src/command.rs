@@ -174,6 +174,9 @@ pub struct Command {
     pub completed_at: Option<Time>,
     /// Result reported by the agent as custom JSON; `null` unless the command is `completed`.
     pub result: Value,
+    /// True if `payload` and `result` were removed to free memory, and are `null` for that reason.
+    #[serde(default)]
+    pub trimmed: bool,
 }
 
 /// Response to `GET /commands`.

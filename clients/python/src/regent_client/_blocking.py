@@ -199,6 +199,7 @@ class Commands(_Wrapper[AsyncCommands]):
     wait = _call(AsyncCommands.wait)
     get = _call(AsyncCommands.get)
     cancel = _call(AsyncCommands.cancel)
+    delete = _call(AsyncCommands.delete)
 
 
 class Process(_Wrapper[AsyncProcess]):

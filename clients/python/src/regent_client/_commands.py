@@ -4,7 +4,7 @@ import asyncio
 from typing import Any
 
 from ._transport import Transport, route
-from .errors import ActionFailed
+from .errors import ActionFailed, ResultRemoved
 from .records import CommandRecord
 
 MIN_POLL_INTERVAL = 0.02
@@ -55,6 +55,8 @@ class AsyncCommands:
             interval = min(interval * 2, MAX_POLL_INTERVAL)
         if record["status"] != "completed":
             raise ActionFailed(record)
+        if record.get("trimmed"):
+            raise ResultRemoved(record)
         return record["result"]
 
     async def get(self, command_id: str) -> CommandRecord:
@@ -64,3 +66,7 @@ class AsyncCommands:
     async def cancel(self, command_id: str) -> None:
         """Cancels a command. Raises `WrongState` once the agent has acknowledged it."""
         await self._transport.call("POST", route("commands", command_id, "cancel"))
+
+    async def delete(self, command_id: str) -> None:
+        """Deletes a command with its payload and result. Raises `WrongState` unless it has ended."""
+        await self._transport.call("DELETE", route("commands", command_id))

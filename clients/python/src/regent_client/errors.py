@@ -57,6 +57,17 @@ class ActionFailed(RegentError):
         return self.record["error"] or f"the command is {self.record['status']}"
 
 
+class ResultRemoved(RegentError):
+    """A command has completed, but the cluster has removed its result to free memory."""
+
+    def __init__(self, record: CommandRecord) -> None:
+        super().__init__(record)
+        self.record = record
+
+    def __str__(self) -> str:
+        return f"command {self.record['commandId']} has completed, but its result was removed to free memory"
+
+
 class ApiError(RegentError):
     """The cluster rejected a request. `problem` is its whole answer (RFC 9457)."""
 

@@ -138,6 +138,7 @@ class CommandRecord(TypedDict):
     acknowledgedAt: str | None
     completedAt: str | None
     result: Any
+    trimmed: NotRequired[bool]
 
 
 class SecretRecord(TypedDict):

@@ -63,6 +63,11 @@ pub(crate) enum Command {
         /// ID of the command.
         id: CommandId,
     },
+    /// Delete a command that has ended, with its payload and result.
+    Delete {
+        /// ID of the command.
+        id: CommandId,
+    },
 }
 
 fn payload(text: &str) -> Result<Value, String> {
@@ -130,6 +135,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
         Command::Get { id } => one(client.command(&id).await?),
         Command::Cancel { id } => one(client.cancel_command(&id).await?),
         Command::Retry { id } => one(client.retry_command(&id).await?),
+        Command::Delete { id } => Ok(client.delete_command(&id).await?),
     }
 }
 

@@ -8,7 +8,7 @@ use regent_types::level::Since;
 use regent_types::{AgentId, Epoch, Principal, UserName};
 use serde::{Deserialize, Serialize};
 
-use crate::core::{leases, tokens};
+use crate::core::{commands, leases, tokens};
 use crate::limits::MAX_AGENTS;
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::Permission;
@@ -215,6 +215,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
     let agent = find(txn, id)?;
     txn.remove::<Agent>(EventKind::AgentDeleted, id, "");
     reactions::agent_deleted(txn, id);
+    commands::trim::all_of(txn, id);
     tokens::revoke_all(txn, &Subject::Agent(id.clone()), |_| true);
     Ok(Arc::new(agent).into())
 }

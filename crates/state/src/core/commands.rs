@@ -18,6 +18,7 @@ use crate::txn::Txn;
 pub(crate) mod delivery;
 pub(crate) mod record;
 pub(crate) mod requests;
+pub(crate) mod trim;
 
 /// Properties of a new command.
 #[derive(Debug)]

@@ -8,6 +8,7 @@
 
 mod discarded;
 pub(crate) mod load;
+mod texts;
 
 use arcstr::ArcStr;
 use imbl::{OrdMap, OrdSet};
@@ -20,6 +21,7 @@ use regent_types::{
 
 use self::discarded::Discarded;
 use self::load::Load;
+use self::texts::Texts;
 use crate::record::{
     Agent, ApiToken, Candidate, Command, CommandState, Home, Lease, Origin, OriginPosition, Saves, Session,
     SessionTimer, Subject, Timestamp,
@@ -83,6 +85,7 @@ pub(crate) struct Indexes {
     pub(crate) by_session: OrdMap<(SessionName, QueuePosition), CommandId>,
     /// Commands with custom actions by their sender, including ended ones.
     pub(crate) by_sender: OrdMap<UserId, OrdMap<QueuePosition, CommandId>>,
+    pub(crate) texts: Texts,
     /// Open commands that wait to be sent or resent.
     pub(crate) unsent: OrdMap<AgentId, OrdMap<QueuePosition, CommandId>>,
     /// The subset of `unsent` that waits for a backoff.
@@ -351,6 +354,7 @@ impl Indexes {
         if let Some(custom) = command.custom() {
             let sent = self.by_sender.entry(custom.sender_id).or_default();
             sent.insert(command.seq, command.id.clone());
+            self.texts.add(command);
         }
     }
 
@@ -398,6 +402,7 @@ impl Indexes {
         }
         if let Some(custom) = command.custom() {
             drop_from_map(&mut self.by_sender, &custom.sender_id, &command.seq);
+            self.texts.remove(command);
         }
         if let Some(at) = command.state.ended_at() {
             self.ended_commands.remove(&(at, id.clone()));

@@ -135,6 +135,7 @@ free-disk dev3 1Gi
 folder-ids dev3 ids=team:1
 confirm-accounts
 change-quota user=admin memory=1Gi
+delete-command c7
 ";
 
 #[test]

@@ -1,10 +1,14 @@
-//! The payload and the result of a custom command are logged once, and kept in memory once.
+//! The payload and the result of a custom command are logged once, kept in memory once, and limited in bytes.
 
 use std::sync::Arc;
 
+use regent_state::limits::{
+    MAX_ENDED_COMMAND_BYTES, MAX_ENDED_COMMAND_BYTES_EACH, MAX_OPEN_COMMAND_BYTES_EACH,
+};
 use regent_state::record::{Command, Payload};
 use regent_state::{AnyRecord, Draft, Meta, State};
 
+use crate::harness::script::play;
 use crate::harness::world::{World, decode};
 
 const TEXT_BYTES: usize = 60_000;
@@ -155,4 +159,106 @@ fn events_share_the_payload_also_after_a_snapshot() {
         let sharing = state.events().iter().filter(|(_, event)| shares(&event.record));
         assert_eq!(sharing.count(), 4);
     }
+}
+
+/// Number of commands with [`text`] that fit into a limit.
+fn fitting(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap() / TEXT_BYTES
+}
+
+/// Sends commands `USER0`, `USER1`, ... as a new operator, and cancels them.
+fn end_commands(world: &mut World, user: &str, count: usize) {
+    world.is_unchecked = true;
+    world.step(&format!("user {user} role=operator"));
+    for n in 0..count {
+        world.step(&format!("command {user}{n} as={user} payload={}", text()));
+        world.step(&format!("cancel {user}{n}"));
+        world.step("advance 1ms");
+    }
+}
+
+fn trimmed(world: &World, user: &str) -> usize {
+    let commands = world.state.commands().values();
+    commands
+        .filter(|command| command.is_trimmed() && command.custom().unwrap().sender.as_str() == user)
+        .count()
+}
+
+/// Regression: one command of 60 KB per second filled 4 GiB within their retention.
+#[test]
+fn oldest_texts_of_a_sender_give_way_after_a_minute() {
+    let mut world = cluster(3);
+    end_commands(&mut world, "modest", 1);
+    end_commands(&mut world, "busy", fitting(MAX_ENDED_COMMAND_BYTES_EACH) + 2);
+    play(&mut world, "advance 59s\n prune");
+    assert_eq!(trimmed(&world, "busy"), 0);
+
+    world.step("advance 62s");
+    assert!(world.state.needs_prune(world.cluster_now()));
+    assert!(logged(&mut world, "prune") < 2 * CHANGE_BYTES);
+    assert!(!world.state.needs_prune(world.cluster_now()));
+    assert_eq!((trimmed(&world, "modest"), trimmed(&world, "busy")), (0, 2));
+    assert_eq!(command(&world.state, "busy1").state.as_str(), "cancelled");
+    world.state.check().unwrap();
+    play(
+        &mut world,
+        "retry busy1 -> was removed to free memory
+         retry busy2 -> pending
+         delete-command busy2 -> cannot be deleted
+         delete-command busy1 -> command.deleted",
+    );
+    world.verify();
+}
+
+#[test]
+fn level_2_trims_nothing() {
+    let mut world = cluster(2);
+    end_commands(&mut world, "busy", fitting(MAX_ENDED_COMMAND_BYTES_EACH) + 1);
+    play(
+        &mut world,
+        "advance 5m\n prune\n delete-agent dev force -> agent.deleted",
+    );
+    assert!(!world.state.needs_prune(world.cluster_now()));
+    assert_eq!(trimmed(&world, "busy"), 0);
+    play(&mut world, "raise-level 3\n prune");
+    assert_eq!(trimmed(&world, "busy"), 1);
+}
+
+#[test]
+#[ignore = "slow"]
+fn many_senders_get_equal_shares() {
+    let mut world = cluster(3);
+    end_commands(&mut world, "modest", 1);
+    for user in 0..33 {
+        end_commands(
+            &mut world,
+            &format!("u{user}x"),
+            fitting(MAX_ENDED_COMMAND_BYTES_EACH),
+        );
+    }
+    play(&mut world, "advance 5m\n prune");
+    let commands = world.state.commands().values();
+    let kept = commands.filter(|command| !command.is_trimmed()).count();
+    assert_eq!(kept, fitting(MAX_ENDED_COMMAND_BYTES));
+    assert_eq!(trimmed(&world, "modest"), 0);
+}
+
+#[test]
+fn open_payloads_are_refused_at_their_limit() {
+    let mut world = cluster(3);
+    end_commands(&mut world, "busy", 1);
+    let send = |world: &mut World, id: &str, user: &str| {
+        world.step(&format!("command {id} as={user} payload={}", text()))
+    };
+    for n in 0..fitting(MAX_OPEN_COMMAND_BYTES_EACH) {
+        send(&mut world, &format!("open{n}"), "busy");
+    }
+    assert!(send(&mut world, "more", "busy").contains("64 MiB of payloads"));
+    assert!(send(&mut world, "other", "admin").contains("command.created"));
+    play(
+        &mut world,
+        "retry busy0 -> 64 MiB of payloads
+         cancel open0
+         retry busy0 -> pending",
+    );
 }

@@ -155,7 +155,10 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
             "command c{at} agent={agent} as={caller} {}",
             pick(&["", "expires=5s", "action=stop_session"], b)
         ),
-        30 => format!("{} {any} as={caller}", pick(&["cancel", "retry"], b)),
+        30 => format!(
+            "{} {any} as={caller}",
+            pick(&["cancel", "retry", "delete-command"], b)
+        ),
         31 => format!(
             "acquire {lease} as={} key=k{}",
             pick(&["alice", "bob", "agent-dev", "agent-east"], b),

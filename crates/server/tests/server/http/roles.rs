@@ -112,6 +112,8 @@ POST /commands/$command/retry
 GET /commands/$sent | sent by the owner
 POST /commands/$sent/cancel | sent by the owner
 POST /commands/$sent/retry | sent by the owner
+DELETE /commands/$command | | | ends
+DELETE /commands/$sent | sent by the owner | | ends
 GET /leases | | | shows $lease
 GET /leases/$lease
 GET /leases/$lease/watch

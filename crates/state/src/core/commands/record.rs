@@ -74,6 +74,9 @@ pub enum Payload {
     /// The stop deletes this home if it is empty, and otherwise reports its size.
     #[serde(serialize_with = "Since::<3>::variant")]
     MeasureHome(HomeId),
+    /// An ended custom action whose arguments and result were removed to free memory. Its JSON is empty.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    Trimmed(Arc<CustomPayload>),
 }
 
 impl Payload {
@@ -105,13 +108,18 @@ impl Command {
     /// Returns the arguments and the sender of a custom action.
     pub fn custom(&self) -> Option<&CustomPayload> {
         match &self.payload {
-            Payload::Custom(custom) => Some(custom),
+            Payload::Custom(custom) | Payload::Trimmed(custom) => Some(custom),
             Payload::None
             | Payload::CreateHome(_)
             | Payload::UseHome(_)
             | Payload::RemoveHome(_)
             | Payload::MeasureHome(_) => None,
         }
+    }
+
+    /// Returns true if its payload and its result were removed.
+    pub fn is_trimmed(&self) -> bool {
+        matches!(self.payload, Payload::Trimmed(_))
     }
 
     /// Returns the size of its payload and its result.

@@ -1,16 +1,16 @@
-//! Requests of operators and senders about commands: create, cancel and retry.
+//! Requests of operators and senders about commands: create, cancel, retry and delete.
 
 use std::sync::Arc;
 
 use regent_types::{AgentId, CommandId, Principal, SessionName};
 use serde::{Deserialize, Serialize};
 
-use super::{NewCommand, cancelled, finish, next_run, queue};
+use super::{NewCommand, cancelled, finish, next_run, queue, trim};
 use crate::limits::{
     MAX_ACTION, MAX_JSON, MAX_OPEN_COMMANDS_EACH, MAX_QUEUE, MAX_QUEUE_FOR_SENDERS, MAX_SENT_COMMANDS_EACH,
     MAX_SPAN_MS,
 };
-use crate::outcome::{Applied, Rejection};
+use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::reactions;
 use crate::record::{Action, Agent, Command, CommandState, CustomPayload, Payload, User};
@@ -103,15 +103,16 @@ fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
         ));
     };
     let sender = txn.state().require::<User>(&sender)?.clone();
-    if txn.has_limits() {
-        make_room_for(txn, &sender)?;
-    }
-
     let payload = CustomPayload {
         json: op.payload.as_str().into(),
         sender: sender.name.clone(),
         sender_id: sender.id,
     };
+    trim::check_room(txn.state(), &payload)?;
+    if txn.has_limits() {
+        make_room_for(txn, &sender)?;
+    }
+
     new.expires_at = op.expires_ms.map(|ms| txn.now().plus(ms));
     Ok(queue(txn, new.with(Payload::Custom(Arc::new(payload)))).into())
 }
@@ -191,6 +192,14 @@ pub(crate) fn retry(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
             command.agent
         )));
     }
+    if command.is_trimmed() {
+        return Err(Rejection::WrongState(format!(
+            "the payload of command {id} was removed to free memory; send it again"
+        )));
+    }
+    if let Some(payload) = command.custom() {
+        trim::check_room(txn.state(), payload)?;
+    }
     reactions::check_retry(txn.state(), &command)?;
     let now = txn.now();
     let next = Command {
@@ -205,4 +214,18 @@ pub(crate) fn retry(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
     let command = txn.put(EventKind::CommandStatus, next);
     reactions::command_rerun(txn, &command);
     Ok(command.into())
+}
+
+/// Deletes a command that has ended.
+pub(crate) fn delete(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
+    let command = txn.state().require::<Command>(id)?.clone();
+    txn.authorize(Permission::DeleteCommand(&command))?;
+    if !command.state.is_final() {
+        return Err(Rejection::WrongState(format!(
+            "command {id} is {} and cannot be deleted: cancel it, or wait for its end",
+            command.state.as_str()
+        )));
+    }
+    txn.remove::<Command>(EventKind::CommandDeleted, id, "");
+    Ok(Outcome::Done)
 }

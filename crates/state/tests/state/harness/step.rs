@@ -373,7 +373,7 @@ fn obey(world: &mut World, step: &Step<'_>) -> String {
             Payload::UseHome(id) => format!(", uses home {id}"),
             Payload::RemoveHome(id) => format!(", deletes home {id}"),
             Payload::MeasureHome(id) => format!(", measures home {id}"),
-            Payload::None | Payload::Custom(_) => String::new(),
+            Payload::None | Payload::Custom(_) | Payload::Trimmed(_) => String::new(),
         };
         let session = command.session.as_ref().map_or("-", |name| name.as_str());
         writeln!(
@@ -1402,6 +1402,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             },
             false,
         ),
+        "delete-command" => (Operation::DeleteCommand(command(step.arg(0))), false),
         "retry" => (
             Operation::RetryCommand {
                 id: command(step.arg(0)),

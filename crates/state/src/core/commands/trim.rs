@@ -1,0 +1,98 @@
+//! Limits the bytes of payloads and results.
+//!
+//! Ended commands give way: the oldest ones are *trimmed*. They lose their payload and result, and keep their status. Open commands
+//! lose nothing, so new ones are refused at their limit.
+
+use std::sync::Arc;
+
+use regent_types::{AgentId, CommandId};
+
+use crate::limits::{
+    MAX_COMMAND_BYTES, MAX_ENDED_COMMAND_BYTES, MAX_ENDED_COMMAND_BYTES_EACH, MAX_OPEN_COMMAND_BYTES_EACH,
+    MIN_RESULT_RETENTION_MS,
+};
+use crate::outcome::Rejection;
+use crate::record::{Command, CommandState, CustomPayload, Payload, Timestamp};
+use crate::state::State;
+use crate::txn::Txn;
+
+/// Feature level of [`Payload::Trimmed`].
+const LEVEL: u32 = 3;
+
+/// Rejects a payload that is to be queued, unless it fits.
+pub(super) fn check_room(state: &State, payload: &CustomPayload) -> Result<(), Rejection> {
+    let texts = &state.index.texts;
+    let bytes = payload.json.len() as u64;
+    if texts.open.of(payload.sender_id) + bytes > MAX_OPEN_COMMAND_BYTES_EACH {
+        return Err(Rejection::Busy(format!(
+            "the open commands of user {} have {} MiB of payloads, which is the maximum; wait for their end, or cancel some",
+            payload.sender,
+            MAX_OPEN_COMMAND_BYTES_EACH >> 20
+        )));
+    }
+    if texts.open.total + texts.ended.total + bytes > MAX_COMMAND_BYTES {
+        return Err(Rejection::Busy(format!(
+            "all commands together have {} MiB of payloads and results, which is the maximum; try again later, or cancel or delete some",
+            MAX_COMMAND_BYTES >> 20
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the next command to trim. Only senders above their share lose any, so one sender cannot displace the results of others.
+pub(crate) fn next(state: &State, now: Timestamp) -> Option<&CommandId> {
+    if state.feature_level() < LEVEL {
+        return None;
+    }
+    let texts = &state.index.texts;
+    let mut share = MAX_ENDED_COMMAND_BYTES_EACH;
+    if texts.ended.total > MAX_ENDED_COMMAND_BYTES {
+        share = share.min(MAX_ENDED_COMMAND_BYTES / texts.ended.by_size.len() as u64);
+    }
+    let largest_first = texts.ended.by_size.iter().rev();
+    largest_first
+        .take_while(|(bytes, _)| *bytes > share)
+        .filter_map(|(_, sender)| texts.ended_of.get(sender)?.get_min())
+        .find(|(ended_at, _)| ended_at.plus(MIN_RESULT_RETENTION_MS) <= now)
+        .map(|(_, id)| id)
+}
+
+/// Trims the ended commands of an agent that was deleted.
+pub(crate) fn all_of(txn: &mut Txn<'_>, agent: &AgentId) {
+    if txn.state().feature_level() < LEVEL {
+        return;
+    }
+    let ended = txn.state().index.texts.ended_of.clone();
+    for (_, id) in ended.values().flatten() {
+        if txn
+            .state()
+            .command(id)
+            .is_some_and(|command| command.agent == *agent)
+        {
+            trim(txn, id);
+        }
+    }
+}
+
+/// Removes the payload and the result of an ended custom command. Its status stays, so this is no event.
+pub(crate) fn trim(txn: &mut Txn<'_>, id: &CommandId) {
+    let Some(command) = txn.state().command(id) else {
+        return;
+    };
+    let Some(custom) = command.custom() else {
+        return;
+    };
+    let payload = CustomPayload {
+        json: Box::default(),
+        sender: custom.sender.clone(),
+        sender_id: custom.sender_id,
+    };
+    let mut trimmed = Command {
+        payload: Payload::Trimmed(Arc::new(payload)),
+        ..Command::clone(command)
+    };
+    if let CommandState::Completed { result, .. } = &mut trimmed.state {
+        *result = Box::default();
+    }
+    txn.put_without_event(trimmed);
+}
