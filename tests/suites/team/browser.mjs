@@ -1,4 +1,4 @@
-// The steps of docs/operate/team.md that happen in a browser: `node browser.mjs admin LINK|write|read`.
+// The steps of docs/operate/team.md that happen in a browser: `node browser.mjs admin LINK|write|read|signInAndRead`.
 import { readFileSync, writeFileSync } from 'node:fs';
 import { chromium } from 'playwright-core';
 
@@ -80,6 +80,14 @@ const steps = {
     const now = Date.now();
     await run(`import cowsay; print(open("result.txt").read(), ${now})`);
     await output(`answer 42 ${now}`);
+  },
+
+  async signInAndRead() {
+    await page.goto(CONSOLE);
+    await click('button', 'Sign in with company');
+    await signIn('anna');
+    await page.getByText('anna-workspace').first().waitFor();
+    await steps.read();
   },
 };
 

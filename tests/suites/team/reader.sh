@@ -115,7 +115,7 @@ restore() {
   follow "$first" # confirms the accounts
   wait_until_healthy
   admin 'template get workspace' > /dev/null
-  browser read
+  browser signInAndRead # the restore has ended all logins
 }
 
 # Runs the next block on the second and third machine, with the tokens that `init` has printed.
