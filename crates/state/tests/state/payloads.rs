@@ -5,7 +5,7 @@ use std::sync::Arc;
 use regent_state::limits::{
     MAX_ENDED_COMMAND_BYTES, MAX_ENDED_COMMAND_BYTES_EACH, MAX_OPEN_COMMAND_BYTES_EACH,
 };
-use regent_state::record::{Command, Payload};
+use regent_state::record::Command;
 use regent_state::{AnyRecord, Draft, Meta, State};
 
 use crate::harness::script::play;
@@ -152,10 +152,9 @@ fn events_share_the_payload_also_after_a_snapshot() {
     }
     let restarted = decode(&world.state.encode_chunks().collect::<Vec<_>>());
     for state in [&world.state, &restarted] {
-        let Payload::Custom(payload) = &command(state, "c").payload else {
-            panic!("the command is custom");
-        };
-        let shares = |record: &AnyRecord| matches!(record, AnyRecord::Command(event) if std::ptr::eq(event.custom().unwrap(), &**payload));
+        let address = |command: &Command| command.custom().unwrap().json.as_ptr();
+        let stored = address(command(state, "c"));
+        let shares = |record: &AnyRecord| matches!(record, AnyRecord::Command(old) if address(old) == stored);
         let sharing = state.events().iter().filter(|(_, event)| shares(&event.record));
         assert_eq!(sharing.count(), 4);
     }
