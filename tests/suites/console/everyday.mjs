@@ -122,9 +122,10 @@ await test('everyday', async (page) => {
 
   // A changed template marks the session. An update applies it, with another size.
   await tab('Details').click();
+  const current = (await must('GET', '/templates/database')).manifest;
   await must('PUT', '/templates/database', {
-    ...stored,
-    spec: { ...stored.spec, env: [{ name: 'PATCH', value: '1' }] },
+    ...current,
+    spec: { ...current.spec, env: [{ name: 'PATCH', value: '1' }] },
   });
   await page.getByText('Update applies that.').waitFor();
   await button('Update books').click();
