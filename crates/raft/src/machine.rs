@@ -145,6 +145,7 @@ impl PublishedState {
 
 /// The replicated state, its position in the log, and its snapshots.
 pub(crate) struct StateMachine {
+    /// Readers get copies, so that this one keeps its caches; see [`State::copy`].
     state: Arc<dyn State>,
     applied: Option<LogId>,
     incomplete: IncompleteSet,
@@ -189,7 +190,7 @@ impl StateMachine {
         );
         let membership = Arc::new(meta.last_membership);
         let view = View {
-            state: state.clone(),
+            state: state.copy(),
             revision: state.revision(),
             applied_index: index_of(meta.last_log_id),
             last: meta.last_log_id,
@@ -245,7 +246,7 @@ impl StateMachine {
         checkpoints.record_sets(index, &*self.state);
         // A start must not be slow.
         if self.applied > self.publish_from {
-            checkpoints.record_tables(index, &self.state, self.offload);
+            checkpoints.record_tables(index, &*self.state, self.offload);
         }
         Ok(installation)
     }
@@ -291,7 +292,7 @@ impl StateMachine {
             return;
         }
         self.published.publish(View {
-            state: self.state.clone(),
+            state: self.state.copy(),
             revision: self.state.revision(),
             applied_index: index_of(self.applied),
             last: self.last_whole,
@@ -362,7 +363,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
         self.published.note_snapshot();
         SnapshotWriter {
-            state: self.state.clone(),
+            state: self.state.copy(),
             meta: self.meta(),
             snapshots: self.snapshots.clone(),
             offload: self.offload,
@@ -433,7 +434,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
     }
 }
 
-/// Returns a state for changes. Copies it first if a reader has it.
+/// Returns a state for changes. Copies it first if it is shared, as the empty state is after a start.
 fn unshared(state: &mut Arc<dyn State>) -> &mut dyn State {
     if Arc::get_mut(state).is_none() {
         *state = state.copy();

@@ -16,7 +16,8 @@ use regent_types::{NodeId, Revision};
 pub trait State: Any + Debug + Send + Sync {
     /// Installs a change set if it was evaluated on this state. After an error, nothing has changed.
     fn install(&mut self, changes: &[u8]) -> Result<Installation, CodecError>;
-    /// Returns a copy. It must be cheap, because each batch of entries needs one.
+    /// Returns a copy for readers. It must be cheap, because each batch of entries needs one, so it may leave out caches that only
+    /// [`install`](Self::install) uses.
     fn copy(&self) -> Arc<dyn State>;
 
     /// Returns the chunks of a snapshot, each of at most 1 MiB.

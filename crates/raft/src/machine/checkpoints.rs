@@ -49,7 +49,7 @@ impl CheckpointLog {
     }
 
     /// Begins to compute the digest of the tables, if this index has one.
-    pub(super) fn record_tables(&self, index: u64, state: &Arc<dyn State>, offload: Offload) {
+    pub(super) fn record_tables(&self, index: u64, state: &dyn State, offload: Offload) {
         if index == 0 || !index.is_multiple_of(MIN_TABLES_INTERVAL) {
             return;
         }
@@ -59,7 +59,7 @@ impl CheckpointLog {
         if !index.is_multiple_of(interval) && !index.is_power_of_two() {
             return;
         }
-        let state = state.clone();
+        let state = state.copy();
         let log = self.clone();
         tokio::spawn(async move {
             if let Ok(digest) = offload.run(move || state.content_digest()).await {

@@ -126,6 +126,18 @@ async fn apply(
     machine.apply(stream::iter(items)).await
 }
 
+/// A copy lacks the caches of a state, and filling them for each batch costs a fifth of a write.
+#[tokio::test]
+async fn readers_get_copies_of_the_state_that_installs() {
+    let data = tempfile::tempdir().unwrap();
+    let (_, mut machine, published) = open(in_memory(&MemoryDisk::default()), data.path()).await;
+    // The last entry begins a digest of the tables.
+    apply(&mut machine, entries(1..=1_024, 20)).await.unwrap();
+    let _writer = machine.get_snapshot_builder().await;
+    assert_eq!(published.load().revision, Revision(1_024));
+    assert_eq!(Arc::strong_count(&machine.state), 1);
+}
+
 #[tokio::test]
 async fn snapshot_and_replay_give_equal_states() {
     let data = tempfile::tempdir().unwrap();
