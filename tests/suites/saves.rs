@@ -236,6 +236,7 @@ async fn only_an_admin_ends_the_wait_for_unreadable_manifests() {
             status["awaitedStores"][0].as_str().unwrap()
         ),
     );
+    run(&dev, "cluster confirm-accounts");
     wait_for(&dev, "cluster", |status| status["problems"] == json!([])).await;
     in_manifest(&dev, "monday").await;
 }
