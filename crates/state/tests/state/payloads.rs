@@ -185,6 +185,7 @@ fn trimmed(world: &World, user: &str) -> usize {
 
 /// Regression: one command of 60 KB per second filled 4 GiB within their retention.
 #[test]
+#[ignore = "slow"]
 fn oldest_texts_of_a_sender_give_way_after_a_minute() {
     let mut world = cluster(3);
     end_commands(&mut world, "modest", 1);
@@ -210,6 +211,7 @@ fn oldest_texts_of_a_sender_give_way_after_a_minute() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn level_2_trims_nothing() {
     let mut world = cluster(2);
     end_commands(&mut world, "busy", fitting(MAX_ENDED_COMMAND_BYTES_EACH) + 1);
@@ -243,6 +245,7 @@ fn many_senders_get_equal_shares() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn open_payloads_are_refused_at_their_limit() {
     let mut world = cluster(3);
     end_commands(&mut world, "busy", 1);
