@@ -12,7 +12,7 @@ rust=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
 # Debian has neither micromamba nor nextest, and its Node.js is too old for the console.
 tools=$RUNNER_TEMP/tools
 "$CONDA/bin/conda" create --yes --quiet --prefix "$tools" --override-channels --channel conda-forge \
-  cargo-nextest micromamba 'nodejs=20'
+  cargo-nextest micromamba 'nodejs=26'
 # Sandboxes need user namespaces, which Ubuntu restricts.
 sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
 

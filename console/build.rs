@@ -53,7 +53,7 @@ fn main() {
         Err(error) => {
             if mode != "skip" {
                 println!(
-                    "cargo::warning=regent is built without its web console: {error}. To try again, install Node.js 20.19 or \
+                    "cargo::warning=regent is built without its web console: {error}. To try again, install Node.js 26 or \
                      newer with npm, and build with REGENT_CONSOLE=required"
                 );
             }

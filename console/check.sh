@@ -13,5 +13,6 @@ if ! cmp -s package-lock.json node_modules/.regent/installed-lock.json; then
 fi
 "$program" internal openapi > node_modules/.regent/openapi.json
 node_modules/.bin/openapi-typescript node_modules/.regent/openapi.json --output node_modules/.regent/schema.d.ts
-node_modules/.bin/tsc
+# The generator needs the library of TypeScript 5. The current compiler is installed beside it, under another name.
+npm run --silent check
 node_modules/.bin/vitest run

@@ -12,7 +12,7 @@ need() { command -v "$1" > /dev/null || die "$1 is missing; install $2"; }
 
 # Compiling takes long, so check first what could fail afterwards.
 deploy/release/version.sh > /dev/null
-need npm "Node.js 20.19 or newer"
+need npm "Node.js 26 or newer"
 need helm "Helm 3.9 or newer"
 need dpkg-deb "Debian or Ubuntu in a virtual machine or container, and build there"
 [ -d /usr/share/ca-certificates/mozilla ] || die "the image needs the certificates of the public CAs; install the package ca-certificates"

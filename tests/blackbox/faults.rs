@@ -92,9 +92,7 @@ pub(crate) fn run_with(args: &Args) {
         outcome.violations.is_empty(),
         "violations with seed {seed}; reproduce with: just faults --seed {seed} --seconds {}{}\n{}",
         duration.as_secs(),
-        args.nodes
-            .map(|nodes| format!(" --nodes {nodes}"))
-            .unwrap_or_default(),
+        args.nodes.map_or_default(|nodes| format!(" --nodes {nodes}")),
         outcome
             .violations
             .iter()

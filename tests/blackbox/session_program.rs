@@ -2,7 +2,6 @@
 //!
 //! Its sessions execute the test binary, which then runs only the ignored test [`serve`].
 
-use std::convert::Infallible;
 use std::net::Ipv4Addr;
 
 use axum::Router;
@@ -101,7 +100,7 @@ async fn headers(headers: HeaderMap) -> String {
 async fn download(Path(bytes): Path<usize>) -> Body {
     Body::from_stream(futures::stream::unfold(0, move |offset| async move {
         let chunk = content(offset, (bytes - offset).min(64 << 10));
-        (!chunk.is_empty()).then(|| (Ok::<_, Infallible>(chunk), offset + chunk.len()))
+        (!chunk.is_empty()).then(|| (Ok::<_, !>(chunk), offset + chunk.len()))
     }))
 }
 

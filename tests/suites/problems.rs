@@ -77,13 +77,7 @@ async fn single() -> Dev {
 async fn named(client: &Client, code: &str, words: &str) -> ClusterProblem {
     let began = Instant::now();
     let is_wanted = |problem: &ClusterProblem| problem.code == code && problem.to_string().contains(words);
-    let read = async || {
-        client
-            .cluster()
-            .await
-            .map(|cluster| cluster.problems)
-            .unwrap_or_default()
-    };
+    let read = async || client.cluster().await.map_or_default(|cluster| cluster.problems);
     let problems = eventually_matches(code, read, |problems| problems.iter().any(is_wanted)).await;
     eprintln!("{code} was named after {} s", began.elapsed().as_secs());
     problems.into_iter().find(is_wanted).unwrap()

@@ -20,8 +20,8 @@ install_tools() {
       ;;
     lints)
       from_conda actionlint=1.7 shellcheck=0.11
-      from_pip ruff==0.17.8 'zizmor==1.33.*'
-      from_npm @biomejs/biome@2.6.12
+      from_pip ruff==0.17.8 'zizmor==1.34.*'
+      from_npm @biomejs/biome@2.6.13
       ;;
 
     # Suites.
@@ -81,7 +81,7 @@ install_tools() {
     machines) from_apt bubblewrap e2fsprogs iproute2 iptables jq procps python3 restic slirp4netns systemd util-linux ;;
     openapi)
       from_pip 'openapi-python-client==0.29.*' 'openapi-spec-validator==0.9.*' 'schemathesis==4.*'
-      from_npm @types/node@20 openapi-fetch@0.17 openapi-typescript@7 typescript@5
+      from_npm @types/node@26 openapi-fetch@0.17 openapi-typescript@7 typescript@5
       ;;
     pauses) from_apt python3 ;;
     problems) from_apt busybox-static docker.io iproute2 iptables libfaketime nftables python3 strace util-linux ;;
@@ -130,7 +130,7 @@ install_tools() {
     team)
       from_apt bubblewrap ca-certificates chromium dnsmasq-base git iproute2 jq libnss-wrapper libnss3-tools \
         nginx-light openssh-server openssl procps python3-venv rsync slirp4netns sudo systemd util-linux
-      from_npm oidc-provider@9.16 playwright-core@1.66
+      from_npm oidc-provider@9.17 playwright-core@1.66
       # The machines have no network, and install only JupyterLab again.
       deploy/templates/install.sh workspace
       from_pip pip

@@ -86,8 +86,7 @@ impl Connection {
         let cluster = address
             .cluster
             .as_ref()
-            .map(|id| format!("&cluster={id}"))
-            .unwrap_or_default();
+            .map_or_default(|id| format!("&cluster={id}"));
         let led = address.led.as_ref().map_or_else(String::new, |id| {
             id.bytes()
                 .fold("&led=".to_owned(), |text, byte| format!("{text}%{byte:02x}"))

@@ -482,7 +482,7 @@ impl Controller {
         let sessions = self.inventory.replace(now, found, self.tracks_exits());
         let leadership = self.leadership.as_ref();
         let replica = leadership.map(|leadership| leadership.replica().clone());
-        let leases: Vec<HeldLease> = leadership.map(Leadership::held_leases).unwrap_or_default();
+        let leases: Vec<HeldLease> = leadership.map_or_default(Leadership::held_leases);
         self.send(AgentFrame::Hello(Hello {
             protocol: PROTOCOL,
             features: vec![stream::FEATURE.to_owned(), Members::FEATURE.to_owned()],

@@ -177,7 +177,7 @@ impl HealthChecks {
         );
         let check = checked.notes.health_check.as_ref();
         let has_port = checked.notes.has_port;
-        let settings = check.map(|check| check.settings.clone()).unwrap_or_default();
+        let settings = check.map_or_default(|check| check.settings.clone());
         let probe = Probe {
             runtime: self.runtime.clone(),
             session: session.clone(),

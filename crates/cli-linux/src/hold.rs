@@ -131,7 +131,7 @@ async fn hold(args: HoldArgs, global: &GlobalOptions) -> anyhow::Result<u8> {
         output::note(&format!(
             "waiting for lease {name}; `regent lease get {name}` shows its holder"
         ));
-        std::future::pending::<std::convert::Infallible>().await
+        std::future::pending::<!>().await
     };
     let leadership = tokio::select! {
         campaigned = elector.campaign() => match campaigned {

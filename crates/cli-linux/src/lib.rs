@@ -78,7 +78,7 @@ fn run(command: Command, global: &GlobalOptions) -> anyhow::Result<ExitCode> {
         Command::Internal { command } => return Ok(internal::run(command)),
         Command::Server(flags) => {
             let config = settings::load(global.config.as_deref(), *flags)?;
-            let instance = config.node_id.map(|id| id.to_string()).unwrap_or_default();
+            let instance = config.node_id.map_or_default(|id| id.to_string());
             let traces = Traces::start(config.otlp_endpoint.as_ref(), "regent-server", instance)?;
             return run_service(global.log_format, traces, server::run(config));
         }
@@ -87,7 +87,7 @@ fn run(command: Command, global: &GlobalOptions) -> anyhow::Result<ExitCode> {
             let config = agent::config::AgentConfig::load(global.config.as_deref(), *flags)?;
             let instance = match (&config.agent_id, &config.replica) {
                 (Some(agent), Some(replica)) => format!("{agent}/{replica}"),
-                (agent, _) => agent.as_ref().map(ToString::to_string).unwrap_or_default(),
+                (agent, _) => agent.as_ref().map_or_default(ToString::to_string),
             };
             let traces = Traces::start(config.otlp_endpoint.as_ref(), "regent-agent", instance)?;
             return run_service(global.log_format, traces, agent::run(config));

@@ -8,7 +8,6 @@ mod node_id;
 mod service_manager;
 mod tls;
 
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -122,7 +121,7 @@ fn read_bootstrap_secret(file: Option<&Path>, config: &ServerConfig) -> anyhow::
 }
 
 /// Notifies the service manager once the node serves requests.
-async fn notify_when_ready(server: &Server, data: &Path) -> Infallible {
+async fn notify_when_ready(server: &Server, data: &Path) -> ! {
     server.ready().await;
     first_start::complete(server, data).await;
     service_manager::notify_ready();
@@ -130,7 +129,7 @@ async fn notify_when_ready(server: &Server, data: &Path) -> Infallible {
 }
 
 /// Checks for renewed certificates on each SIGHUP, without waiting for the next periodic check.
-async fn reload_certificates_on_hangup(mut hangup: Signal, tls: Option<Arc<Credentials>>) -> Infallible {
+async fn reload_certificates_on_hangup(mut hangup: Signal, tls: Option<Arc<Credentials>>) -> ! {
     while hangup.recv().await.is_some() {
         if let Some(credentials) = &tls {
             credentials.reload_now();

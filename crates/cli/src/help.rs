@@ -46,7 +46,7 @@ pub(crate) fn with_groups(root: clap::Command) -> clap::Command {
         let commands = names.iter().filter_map(|name| root.find_subcommand(name));
         for command in commands.filter(|command| !command.is_hide_set()) {
             let name = command.get_name();
-            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            let about = command.get_about().map_or_default(ToString::to_string);
             let _ = writeln!(template, "  {literal}{name:width$}{literal:#}  {about}");
         }
     }

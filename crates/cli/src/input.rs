@@ -84,10 +84,10 @@ fn yaml_ends(text: &str) -> Vec<usize> {
     let mut is_open = false;
     for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
         match event {
-            Event::DocumentStart(..) if is_open => ends.extend(span.start.byte_offset()),
+            Event::DocumentStart { .. } if is_open => ends.extend(span.start.byte_offset()),
             // Without the marker `...`, a document ends where the next one starts.
-            Event::DocumentEnd if span.is_empty() => is_open = true,
-            Event::DocumentEnd => {
+            Event::DocumentEnd { .. } if span.is_empty() => is_open = true,
+            Event::DocumentEnd { .. } => {
                 is_open = false;
                 ends.extend(span.end.byte_offset());
             }

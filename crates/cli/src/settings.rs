@@ -18,7 +18,7 @@ pub fn read_unchecked(file: &Path) -> Result<serde_json::Value, UsageError> {
 pub fn toml(file: &Path) -> Result<Data<Toml>, UsageError> {
     if file.is_file() {
         // Errors of this provider name the file.
-        return Ok(Toml::file_exact(file));
+        return Ok(Toml::file(file).search(false).required(true));
     }
     input::read(file)
         .map(|text| Toml::string(&text))

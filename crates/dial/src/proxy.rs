@@ -75,7 +75,7 @@ impl Proxies {
         Self {
             http: proxy("HTTP_PROXY"),
             https: proxy("HTTPS_PROXY"),
-            not_direct: Arc::new(Matcher::builder().all("http://any").no(direct).build()),
+            not_direct: Arc::new(Matcher::builder().all("http://any").no(direct).build_lossy()),
         }
     }
 
@@ -107,7 +107,7 @@ impl Proxies {
         } else {
             given.clone()
         };
-        let parsed = Matcher::builder().all(&url).build().intercept(server);
+        let parsed = Matcher::builder().all(&url).build_lossy().intercept(server);
         match parsed.filter(|proxy| proxy.uri().scheme_str() == Some("http")) {
             Some(parsed) => Ok(Some(Proxy {
                 uri: parsed.uri().clone(),

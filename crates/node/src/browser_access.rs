@@ -165,7 +165,7 @@ impl BrowserNames {
                     .to_owned(),
             );
         }
-        let port = console.port().map(|port| format!(":{port}")).unwrap_or_default();
+        let port = console.port().map_or_default(|port| format!(":{port}"));
         let sessions: SessionDomain =
             format!("{}://{}{port}", console.scheme(), settings.session_domain).parse()?;
         if sessions.contains(host) {

@@ -134,9 +134,7 @@ pub async fn connect(
         agent,
         replica,
         token,
-        address: address
-            .map(|ip| ip.to_canonical().to_string())
-            .unwrap_or_default(),
+        address: address.map_or_default(|ip| ip.to_canonical().to_string()),
         node: api.id(),
         heartbeat_ms: api.options().heartbeat_ms(),
         stale_ms: api.options().stale_ms(),

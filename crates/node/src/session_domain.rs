@@ -68,8 +68,8 @@ impl SessionDomain {
 
     /// Returns the address of a session for users.
     pub fn url(&self, session: &SessionName, port: Option<u16>) -> String {
-        let port_label = port.map(|port| format!("--{port}")).unwrap_or_default();
-        let port = self.port.map(|port| format!(":{port}")).unwrap_or_default();
+        let port_label = port.map_or_default(|port| format!("--{port}"));
+        let port = self.port.map_or_default(|port| format!(":{port}"));
         format!("{}://{session}{port_label}.{}{port}/", self.scheme(), self.domain)
     }
 

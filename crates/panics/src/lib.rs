@@ -81,7 +81,7 @@ pub fn exit_on_panic(
         }
         *LAST_CONTAINED.lock().unwrap_or_else(PoisonError::into_inner) = Some(ContainedPanic {
             at: Instant::now(),
-            location: panic.location().map(ToString::to_string).unwrap_or_default(),
+            location: panic.location().map_or_default(ToString::to_string),
         });
     }));
 }

@@ -29,7 +29,7 @@ pub(crate) struct DataFolder {
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
     /// Another process has locked the folder.
-    #[error("the data folder {} is in use by another process{}", path.display(), pid.as_ref().map(|pid| format!(" (pid {pid})")).unwrap_or_default())]
+    #[error("the data folder {} is in use by another process{}", path.display(), pid.as_ref().map_or_default(|pid| format!(" (pid {pid})")))]
     InUse {
         /// The data folder.
         path: PathBuf,

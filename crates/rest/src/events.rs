@@ -8,7 +8,6 @@ pub mod audit_log;
 pub(crate) mod view;
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use axum::extract;
@@ -249,7 +248,7 @@ struct Watcher {
     position: EventId,
     /// Events up to this one may be missing, because the client asked for all that are still stored.
     gaps_until: EventId,
-    sender: mpsc::Sender<Result<Event, Infallible>>,
+    sender: mpsc::Sender<Result<Event, !>>,
     _permit: Permit<'static>,
 }
 

@@ -199,9 +199,7 @@ async fn propose(request: &WriteRequest, operation: Operation, status: StatusCod
 pub(super) fn view_in(state: &State, home: &record::Home) -> api::Home {
     let saves = state.saves(&home.id);
     api::Home {
-        saves: saves
-            .map(|saves| crate::homes::save_status::view(saves, Some(state)))
-            .unwrap_or_default(),
+        saves: saves.map_or_default(|saves| crate::homes::save_status::view(saves, Some(state))),
         bytes: (saves.and_then(|saves| saves.history.latest.as_ref()))
             .map(|save| save.bytes)
             .or(home.bytes),

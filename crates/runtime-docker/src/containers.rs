@@ -157,7 +157,7 @@ impl SessionContainer {
         Observed {
             session: self.identity.session.clone(),
             start_id: self.identity.start_id,
-            notes: record.map(|record| record.notes).unwrap_or_default(),
+            notes: record.map_or_default(|record| record.notes),
             token: self.identity.token,
             state,
             pid: pid.filter(|pid| *pid > 0),

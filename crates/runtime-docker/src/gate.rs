@@ -74,9 +74,7 @@ impl Backend {
     pub(crate) async fn start_connected(&self, id: &str) -> Result<(), Error> {
         let container = self.docker.inspect_container(id, None).await?;
         let is_filtered = names::record(&container).is_some_and(|record| record.allowed_networks.is_some());
-        let notes = names::record(&container)
-            .map(|record| record.notes)
-            .unwrap_or_default();
+        let notes = names::record(&container).map_or_default(|record| record.notes);
         let host = container.host_config.unwrap_or_default();
         if container.state.and_then(|state| state.running) != Some(true) {
             self.check_mounts(id, &host, &notes.folders).await?;

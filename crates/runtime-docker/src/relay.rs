@@ -6,7 +6,6 @@
 //!
 //! The relay has no more rights than the session. The agent trusts it as little as the programs behind it.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::AsFd as _;
@@ -55,7 +54,7 @@ pub fn run() -> io::Result<()> {
     })
 }
 
-async fn serve(request: Request<Incoming>) -> Result<Response<Empty<Bytes>>, Infallible> {
+async fn serve(request: Request<Incoming>) -> Result<Response<Empty<Bytes>>, !> {
     let mut response = Response::default();
     match connect(&request).await {
         Some(program) => {

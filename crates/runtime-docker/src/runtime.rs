@@ -358,7 +358,7 @@ impl Runtime for DockerRuntime {
         let container = self.backend.running_container(session, start_id, "copy files of");
         let record = crate::names::record(&container.await?.inspected);
         // The executable of the relay needs nothing from the image. The engine's archive calls would act as root.
-        let mut command = record.map(|record| record.relay).unwrap_or_default();
+        let mut command = record.map_or_default(|record| record.relay);
         // Replace the subcommand `relay`, which is the last word.
         command.pop().ok_or_else(|| RuntimeError::WrongState {
             session: session.clone(),

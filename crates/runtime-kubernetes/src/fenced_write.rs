@@ -123,7 +123,6 @@ fn check_token(meta: &ObjectMeta, token: FencingToken) -> Result<(), RuntimeErro
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::sync::{Arc, Mutex};
 
     use http::{Method, Request, Response};
@@ -194,7 +193,7 @@ mod tests {
                 let answer = Response::builder()
                     .status(status)
                     .body(Body::from(answer.to_string().into_bytes()));
-                Ok::<_, Infallible>(answer.unwrap())
+                Ok::<_, !>(answer.unwrap())
             }
         });
         NamespaceClient::for_test(Client::new(service, "ns")).config_maps()

@@ -99,7 +99,7 @@ impl Backend {
 
     pub(crate) async fn home_stamp(&self, home: HomeId, stamp: HomeStamp) -> Result<Revision, RuntimeError> {
         let claim = self.client.claims().get(&self.scope()?.home(home)).await?;
-        Ok(claim.map(|claim| stamp_of(&claim, stamp)).unwrap_or_default())
+        Ok(claim.map_or_default(|claim| stamp_of(&claim, stamp)))
     }
 
     pub(crate) async fn raise_home_stamp(

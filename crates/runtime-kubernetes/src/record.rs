@@ -190,8 +190,7 @@ impl SessionRecord {
             port: data(key::PORT).and_then(|port| port.parse().ok()),
             ready_timeout: annotation(annotation::READY_TIMEOUT)
                 .and_then(|number| number.parse().ok())
-                .map(Duration::from_millis)
-                .unwrap_or_default(),
+                .map_or_default(Duration::from_millis),
             created_at_ms: meta
                 .creation_timestamp
                 .as_ref()

@@ -65,7 +65,7 @@ impl Backend {
             .config_maps()
             .get(&self.scope()?.object(&target.session))
             .await?;
-        let manifest = config_map.as_ref().map(pod_manifest).unwrap_or_default();
+        let manifest = config_map.as_ref().map_or_default(pod_manifest);
         let pod = &manifest["spec"];
         // Other volumes, such as a shared dataset, do not count against the limit of the session. The home is the first mount.
         let is_own = |name: &Value| {

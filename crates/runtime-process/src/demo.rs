@@ -34,7 +34,7 @@ pub(crate) fn demo_main() -> ExitCode {
     }
 }
 
-fn serve() -> io::Result<std::convert::Infallible> {
+fn serve() -> io::Result<!> {
     let variable = |name: &str| std::env::var(name).unwrap_or_default();
     let port: u16 = variable("PORT")
         .parse()

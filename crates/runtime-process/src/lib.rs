@@ -517,7 +517,7 @@ async fn wait_for_end(process: ProcessId, child: Option<Child>) -> io::Result<()
 /// Sends SIGCONT to the shim of an exclusive session when its program has ended. Never returns.
 ///
 /// A frozen shim would not record the exit. The session would then count as running for as long as the agent renews its lease.
-async fn resume_after_program(folder: layout::SessionFolder, shim: ProcessId) -> std::convert::Infallible {
+async fn resume_after_program(folder: layout::SessionFolder, shim: ProcessId) -> ! {
     let resume = async {
         let running = tokio::task::spawn_blocking(move || folder.running()).await??;
         let Some(running) = running.filter(|running| running.launch.spec.exclusive.is_some()) else {

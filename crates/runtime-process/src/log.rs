@@ -132,7 +132,7 @@ impl BoundedLog {
             .open(&self.path)?;
         self.written = file.metadata()?.len();
         // An earlier shim or a failed write may have ended in the middle of a line.
-        let mut last = [b'\n'];
+        let mut last = *b"\n";
         if self.written > 0 {
             file.read_exact_at(&mut last, self.written - 1)?;
         }
@@ -185,7 +185,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("log");
         let mut log = BoundedLog::open(path.clone(), MIN_BYTES);
-        for byte in [b'\n', b'x'] {
+        for byte in *b"\nx" {
             log.append(&vec![byte; 1 << 20]);
             let size = |path: &std::path::Path| fs::metadata(path).unwrap().len();
             let all = size(&path) + size(&path.with_extension("1"));

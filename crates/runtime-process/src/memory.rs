@@ -3,7 +3,6 @@
 //! `RLIMIT_DATA` is not suitable, because it also counts memory that is reserved but unused, such as thread stacks. Java
 //! would fail far below its limit.
 
-use std::convert::Infallible;
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::path::Path;
@@ -52,14 +51,10 @@ pub(crate) fn count_kill(file: &Path) -> io::Result<()> {
 }
 
 /// Calls `report` whenever the kernel or the shim has killed further processes of a session.
-pub(crate) async fn watch_kills(folder: SessionFolder, report: impl Fn()) -> Infallible {
+pub(crate) async fn watch_kills(folder: SessionFolder, report: impl Fn()) -> ! {
     let file = folder.kills_file();
     let running = regent_runtime::run_blocking(move || folder.running()).await;
-    let cgroups = running
-        .ok()
-        .flatten()
-        .map(|running| running.cgroups)
-        .unwrap_or_default();
+    let cgroups = running.ok().flatten().map_or_default(|running| running.cgroups);
     let mut reported = None;
     loop {
         let (file, cgroups) = (file.clone(), cgroups.clone());

@@ -34,7 +34,7 @@ pub(crate) fn main(port: u16, socket: &Path) -> ExitCode {
     ExitCode::FAILURE
 }
 
-async fn serve(port: u16, socket: &Path) -> io::Result<std::convert::Infallible> {
+async fn serve(port: u16, socket: &Path) -> io::Result<!> {
     set_parent_process_death_signal(Some(Signal::TERM))?;
     // An open port tells the agent that the program is ready.
     while !socket.exists() {

@@ -212,7 +212,7 @@ impl Watch<'_> {
             disk: recorded.and_then(|old| old.disk),
             problem: None,
             manifest_error: store.manifest_error.lock().clone().map(cut),
-            unknown: recorded.map(|old| old.unknown.clone()).unwrap_or_default(),
+            unknown: recorded.map_or_default(|old| old.unknown.clone()),
         };
         match (checked, recorded) {
             (Ok((id, disk)), _) => {

@@ -21,8 +21,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use itertools::Itertools as _;
-use jiff::Timestamp;
 use regent_types::Memory;
+use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::BlobType;
 
 use crate::entry::{Entry, Stamp};

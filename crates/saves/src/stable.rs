@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use jiff::Timestamp;
 use parking_lot::Mutex;
+use rustic_core::jiff::Timestamp;
 use rustix::fs::{SeekFrom, seek, syncfs};
 use rustix::io::Errno;
 

@@ -17,8 +17,8 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
-use jiff::Timestamp;
 use parking_lot::Mutex;
+use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::Node;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat, openat2, readlinkat};
 use rustix::io::Errno;

@@ -10,7 +10,6 @@ mod capacity;
 mod timeouts;
 mod tls;
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -121,7 +120,7 @@ async fn serve_connection(
         request.extensions_mut().insert(of_requests.clone());
         let service = service.clone();
         // Boxed, so that idle connections do not keep the memory of this future.
-        Box::pin(async move { Ok::<_, Infallible>(service.respond(request.map(Body::new)).await) })
+        Box::pin(async move { Ok::<_, !>(service.respond(request.map(Body::new)).await) })
     });
     let (client, descriptor) = slot.split();
     let (stream, timer) = StreamWithTimeouts::new(

@@ -313,10 +313,7 @@ impl SessionPages {
             .filter_map(|cookie| self.verify(cookie, host))
             .find(|grant| grant.kind == GrantKind::Cookie);
         let grant = grant.ok_or_else(|| {
-            let port = host
-                .port
-                .map(|port| format!(" --port {port}"))
-                .unwrap_or_default();
+            let port = host.port.map_or_default(|port| format!(" --port {port}"));
             let command = format!("regent session open {}{port}", host.session);
             ApiError::new(
                 Code::Unauthenticated,

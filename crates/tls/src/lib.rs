@@ -50,7 +50,11 @@ pub use rustls::{ClientConfig, ServerConfig};
 pub use trust::{ClientCertificate, Trust};
 
 /// Returns the cryptography provider that all TLS configurations use.
-fn provider() -> Arc<CryptoProvider> {
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange: docs/decisions/0023"
+)]
+pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
@@ -58,7 +62,7 @@ fn provider() -> Arc<CryptoProvider> {
 /// that is already installed.
 pub fn install_provider() {
     // Fails only if a provider is already installed.
-    let _ = ring::default_provider().install_default();
+    let _ = Arc::unwrap_or_clone(provider()).install_default();
 }
 
 /// Returns the time of this machine in seconds since 1970.

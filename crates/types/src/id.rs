@@ -148,14 +148,16 @@ const fn alphabet(mut bytes: &[u8]) -> [bool; 256] {
 text_id!(
     /// Id of an agent, chosen by the operator: 1 to 128 letters, digits, `.`, `_` or `-`, beginning with a letter or
     /// digit.
-    AgentId, "agent id",
+    AgentId,
+    "agent id",
     "1 to 128 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
     "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$",
     |t| is_word(t, 128)
 );
 text_id!(
     /// Name of a replica of an agent, up to 64 characters. Empty for an agent without replicas.
-    ReplicaName, "replica name",
+    ReplicaName,
+    "replica name",
     "empty, or 1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
     "^([A-Za-z0-9][A-Za-z0-9._-]{0,63})?$",
     |t| t.is_empty() || is_word(t, 64)
@@ -163,28 +165,32 @@ text_id!(
 text_id!(
     /// Name of a session: `{user}-{template}-{8 hexadecimal digits}`. It is a DNS-1123 label, which all runtimes
     /// accept as a name.
-    SessionName, "session name",
+    SessionName,
+    "session name",
     "1 to 63 lower-case letters, digits or `-`, beginning and ending with a letter or digit",
     "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$",
     |t| is_dns_label(t, 63)
 );
 text_id!(
     /// Id of a command.
-    CommandId, "command id",
+    CommandId,
+    "command id",
     "1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
     "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$",
     |t| is_word(t, 64)
 );
 text_id!(
     /// Name of a template: 1 to 63 lower-case letters, digits, `.`, `_` or `-`.
-    TemplateName, "template name",
+    TemplateName,
+    "template name",
     "1 to 63 lower-case letters, digits, `.`, `_` or `-`, beginning and ending with a letter or digit",
     "^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?$",
     |t| is_word(t, 63) && !t.ends_with(['.', '_', '-']) && !t.bytes().any(|b| b.is_ascii_uppercase())
 );
 text_id!(
     /// Name of a secret: 1 to 64 letters, digits, `.`, `_` or `-`.
-    SecretName, "secret name",
+    SecretName,
+    "secret name",
     "1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
     "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$",
     |t| is_word(t, 64)
@@ -192,7 +198,8 @@ text_id!(
 text_id!(
     /// Name of a home, unique for its user: 1 to 63 lower-case letters, digits, `.`, `_` or `-`. Names that the cluster
     /// chooses end with `~` and the id of the home.
-    HomeName, "home name",
+    HomeName,
+    "home name",
     "1 to 63 lower-case letters, digits, `.`, `_` or `-`, beginning and ending with a letter or digit",
     "^[a-z0-9]([a-z0-9._-]{0,61}[a-z0-9])?(~(0|[1-9][0-9]{0,19}))?$",
     |t| {
@@ -202,25 +209,29 @@ text_id!(
 );
 text_id!(
     /// Name of a user: 1 to 128 letters, digits, `.`, `_`, `@`, `+` or `-`, beginning with a letter or digit.
-    UserName, "user name",
+    UserName,
+    "user name",
     "1 to 128 letters, digits, `.`, `_`, `@`, `+` or `-`, beginning with a letter or digit",
     "^[A-Za-z0-9][A-Za-z0-9._@+-]{0,127}$",
     |t| {
         t.len() <= 128
             && t.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric)
-            && t.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'@' | b'+' | b'-'))
+            && t.bytes()
+                .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'@' | b'+' | b'-'))
     }
 );
 text_id!(
     /// Name of an identity provider: 1 to 63 lower-case letters, digits or `-` (a DNS-1123 label).
-    ProviderName, "provider name",
+    ProviderName,
+    "provider name",
     "1 to 63 lower-case letters, digits or `-`, beginning and ending with a letter or digit",
     "^[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?$",
     |t| is_dns_label(t, 63)
 );
 text_id!(
     /// Id of an API token; not a secret.
-    TokenId, "token id",
+    TokenId,
+    "token id",
     "1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
     "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$",
     |t| is_word(t, 64)
@@ -228,7 +239,8 @@ text_id!(
 text_id!(
     /// Name of a lease: 1 to 200 characters without spaces. Use `/` to group leases, for example `jobs/backup`;
     /// operators can reserve all names with a common prefix.
-    LeaseName, "lease name",
+    LeaseName,
+    "lease name",
     "1 to 200 printable characters without spaces",
     r"^[^\x00-\x20\x7f-\xa0]{1,200}$",
     |t| (1..=200).contains(&t.chars().count()) && t.chars().all(|c| !c.is_control() && !c.is_whitespace())
@@ -236,62 +248,72 @@ text_id!(
 text_id!(
     /// Id of one attempt to acquire a lease. A repeated request with the same id keeps its position in the queue, or
     /// receives the lease if it was granted in the meantime.
-    CandidateId, "candidate id",
+    CandidateId,
+    "candidate id",
     "1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
     "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$",
     |t| is_word(t, 64)
 );
 text_id!(
     /// Id of a cluster, generated at its first start.
-    ClusterId, "cluster id",
+    ClusterId,
+    "cluster id",
     "1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
     "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$",
     |t| is_word(t, 64)
 );
 text_id!(
     /// Name of a snapshot, unique for its home: 1 to 63 letters, digits, `.`, `_` or `-`.
-    SnapshotName, "snapshot name",
+    SnapshotName,
+    "snapshot name",
     "1 to 63 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
     "^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$",
     |t| is_word(t, 63)
 );
 text_id!(
     /// Id of a save, which restic calls a snapshot id.
-    SaveId, "save id",
+    SaveId,
+    "save id",
     "64 hexadecimal digits in lower case",
     "^[0-9a-f]{64}$",
     |t| t.len() == 64 && consists_of(t, &const { alphabet(b"0123456789abcdef") })
 );
 text_id!(
     /// Id of a repository, and the name of its folder in a store: `HOME-FIRST-REVISION-CLUSTER`.
-    RepositoryId, "repository id",
+    RepositoryId,
+    "repository id",
     "1 to 128 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
     "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$",
     |t| is_word(t, 128)
 );
 text_id!(
     /// Id of a store of homes, generated when a node first uses it.
-    StoreId, "store id",
+    StoreId,
+    "store id",
     "1 to 64 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
     "^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$",
     |t| is_word(t, 64)
 );
 text_id!(
     /// SHA-256 of a file in a repository.
-    FileHash, "hash of a repository file",
+    FileHash,
+    "hash of a repository file",
     "64 hexadecimal digits in lower case",
     "^[0-9a-f]{64}$",
     |t| SaveId::new(t).is_ok()
 );
 text_id!(
     /// Path of a file in a repository.
-    FileName, "name of a repository file",
+    FileName,
+    "name of a repository file",
     "`config`, `keys/ID`, `index/ID`, `lists/ID`, `snapshots/ID` or `data/XX/ID`",
     "^(config|(keys|index|lists|snapshots|data/[0-9a-f]{2})/[0-9a-f]{64})$",
-    |t| t == "config" || t.rsplit_once('/').is_some_and(|(folder, id)| {
-        SaveId::new(id).is_ok()
-            && (matches!(folder, "keys" | "index" | "lists" | "snapshots") || folder.strip_prefix("data/") == id.get(..2))
-    })
+    |t| t == "config"
+        || t.rsplit_once('/').is_some_and(|(folder, id)| {
+            SaveId::new(id).is_ok()
+                && (matches!(folder, "keys" | "index" | "lists" | "snapshots")
+                    || folder.strip_prefix("data/") == id.get(..2))
+        })
 );
 
 macro_rules! number_id {

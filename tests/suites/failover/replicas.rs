@@ -106,11 +106,7 @@ async fn relay(
                     .next()
                     .is_some_and(|line| line.contains("/containers/create") && line.contains("late-"));
                 let take = |count| (count < HELD).then_some(count + 1);
-                if is_late
-                    && held
-                        .fetch_update(Ordering::SeqCst, Ordering::SeqCst, take)
-                        .is_ok()
-                {
+                if is_late && held.try_update(Ordering::SeqCst, Ordering::SeqCst, take).is_ok() {
                     let _ = released.wait_for(|released| *released).await;
                 }
                 if far_out.write_all(&chunk[..read]).await.is_err() {

@@ -131,7 +131,7 @@ fn in_state(session_id: SessionName, start_id: StartId, state: ObservedState) ->
         home_id: None,
         generation: None,
         token: None,
-        reason: exit.map(|exit| exit.to_string()).unwrap_or_default(),
+        reason: exit.map_or_default(|exit| exit.to_string()),
         url: None,
         metadata: Value::Null,
         exit,

@@ -199,7 +199,10 @@ mod tests {
         regent_tls::install_provider();
         let made = rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap();
         let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
-        let config = regent_tls::ServerConfig::builder().with_no_client_auth();
+        let config = regent_tls::ServerConfig::builder_with_provider(regent_tls::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth();
         let config = config.with_single_cert(vec![made.cert.der().clone()], key.into());
         let (near, far) = duplex(1 << 16);
         let serve = async {

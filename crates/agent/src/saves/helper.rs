@@ -291,11 +291,7 @@ impl<'a> Helper<'a> {
         let is_revert = matches!(job.duty, Duty::Restore { overwrite: true, .. });
         Job {
             task,
-            password: job
-                .repository
-                .as_ref()
-                .map(|key| key.password.clone())
-                .unwrap_or_default(),
+            password: job.repository.as_ref().map_or_default(|key| key.password.clone()),
             base,
             uploaded: self
                 .uploads

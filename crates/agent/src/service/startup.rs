@@ -69,7 +69,7 @@ impl AgentService {
         let controller = Controller::new(InitialState {
             replica,
             runtime_id: runtime.runtime_id().to_owned(),
-            boot_id: runtime.deadlines().map(Deadlines::boot_id).unwrap_or_default(),
+            boot_id: runtime.deadlines().map_or_default(Deadlines::boot_id),
             boots: record_boot(&options, &*runtime).await,
             registration: Some(Box::new(registration(&options, &*runtime))),
             membership,

@@ -95,7 +95,7 @@ pub(super) async fn run(
     args: &HoldArgs,
     signals: &mut ForwardedSignals,
 ) -> (anyhow::Result<u8>, Leadership) {
-    let at_least = args.at_least.map(HumanDuration::duration).unwrap_or_default();
+    let at_least = args.at_least.map_or_default(HumanDuration::duration);
     let release_at = tokio::time::Instant::now() + at_least;
     match Holder::start(leadership, args).await {
         Ok(mut holder) => {
@@ -125,6 +125,7 @@ async fn wait_until_lost(leadership: &Leadership) {
 }
 
 impl Holder {
+    #[expect(clippy::result_large_err, reason = "the caller releases the lease")]
     async fn start(leadership: Leadership, args: &HoldArgs) -> Result<Self, (anyhow::Error, Leadership)> {
         let validity_ms = validity_ms(args.ttl.millis());
         let environment = [

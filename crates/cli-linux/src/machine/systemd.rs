@@ -147,7 +147,7 @@ pub(super) fn last_lines(unit: &str, since: SystemTime) -> String {
         .args(["--unit", unit, "--output", "cat", "--quiet"])
         .arg(format!("--since=@{seconds}"))
         .output();
-    let text = output.map(|output| output.stdout).unwrap_or_default();
+    let text = output.map_or_default(|output| output.stdout);
     let text = String::from_utf8_lossy(&text);
     // An older systemd repeats its warnings about the unit at each query.
     let mut seen = BTreeSet::new();

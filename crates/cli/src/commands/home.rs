@@ -415,9 +415,7 @@ fn describe(home: &Home) -> anyhow::Result<()> {
     }
     for snapshot in &home.saves.snapshots {
         let size = Memory::rounded(snapshot.bytes);
-        let note = history::warning(snapshot)
-            .map(|text| format!(", {text}"))
-            .unwrap_or_default();
+        let note = history::warning(snapshot).map_or_default(|text| format!(", {text}"));
         output::line(format!(
             "{:<14}{} ({}, {size}{note})",
             "Snapshot", snapshot.name, snapshot.created_at

@@ -190,11 +190,7 @@ async fn wait(
         } else {
             "running"
         };
-        let url = session
-            .status
-            .url
-            .map(|url| format!(" at {url}"))
-            .unwrap_or_default();
+        let url = session.status.url.map_or_default(|url| format!(" at {url}"));
         output::note(&format!(
             "{state} after {:.1} s{url}",
             began.elapsed().as_secs_f32()

@@ -95,17 +95,17 @@ pub(super) async fn top(client: &Client, args: TopArgs, format: Format) -> anyho
         "DISK LIMIT",
     ];
     output::records(format, &lines, &columns, |line| {
-        let used = |text: fn(SessionUsage) -> String| line.usage.map(text).unwrap_or_default();
+        let used = |text: fn(SessionUsage) -> String| line.usage.map_or_default(text);
         vec![
             line.name.to_string(),
             line.user.to_string(),
             used(|usage| millis(Cpu(usage.cpu_millis))),
-            line.resources.cpu.map(millis).unwrap_or_default(),
+            line.resources.cpu.map_or_default(millis),
             used(|usage| size(Memory(usage.memory_bytes))),
-            line.resources.memory.map(size).unwrap_or_default(),
+            line.resources.memory.map_or_default(size),
             used(|usage| usage.processes.to_string()),
-            used(|usage| usage.disk_bytes.map(Memory).map(size).unwrap_or_default()),
-            line.resources.disk.map(size).unwrap_or_default(),
+            used(|usage| usage.disk_bytes.map(Memory).map_or_default(size)),
+            line.resources.disk.map_or_default(size),
         ]
     })?;
     let is_complete = args.names.is_empty() || lines.iter().all(|line| line.usage.is_some());

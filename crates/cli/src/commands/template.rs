@@ -69,7 +69,7 @@ fn row(t: &Template) -> Vec<String> {
     if let Some((end, _)) = command.char_indices().nth(MAX_COMMAND_CHARS) {
         command.replace_range(end.., "...");
     }
-    let first = spec.sizes.first().map(|size| size.resources).unwrap_or_default();
+    let first = spec.sizes.first().map_or_default(|size| size.resources);
     let sizes: Vec<_> = spec.sizes.iter().map(|size| size.name.as_str()).collect();
     vec![
         t.name.to_string(),

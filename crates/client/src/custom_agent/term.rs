@@ -6,7 +6,6 @@
 //! Invariant: a handler starts, and its outcome is sent, only while the [`LeaseGuard`] is valid. A guard that has lapsed ends the
 //! term, because a handler may have seen that, and given up.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use futures::{SinkExt as _, StreamExt as _};
@@ -114,7 +113,7 @@ impl<'a> Term<'a> {
         }
     }
 
-    async fn serve(&mut self, server: usize) -> Result<Infallible, End> {
+    async fn serve(&mut self, server: usize) -> Result<!, End> {
         self.check_guard()?;
         let mut connection = Connection {
             socket: self.connect(server).await?,

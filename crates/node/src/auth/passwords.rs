@@ -6,7 +6,8 @@
 use std::hash::Hash;
 use std::sync::{LazyLock, OnceLock};
 
-use argon2::password_hash::{Error, Output, PasswordHash, Salt, SaltString};
+use argon2::password_hash::Error;
+use argon2::password_hash::phc::{Output, PasswordHash, Salt};
 use argon2::{ARGON2ID_IDENT, Argon2, Block, Params, Version};
 
 use super::fair_queue::FairQueue;
@@ -34,12 +35,11 @@ pub async fn hash(caller: impl Hash, password: String) -> Result<String> {
 }
 
 fn hashed(password: &str) -> Result<String, Error> {
-    let salt = SaltString::encode_b64(&rand::random::<[u8; SALT_BYTES]>())?;
     let mut hash = PasswordHash {
         algorithm: ARGON2ID_IDENT,
         version: Some(Version::default().into()),
         params: Params::DEFAULT.try_into()?,
-        salt: Some(salt.as_salt()),
+        salt: Some(Salt::new(&rand::random::<[u8; SALT_BYTES]>())?),
         hash: None,
     };
     hash.hash = Some(derive(password, &hash)?);
@@ -47,21 +47,20 @@ fn hashed(password: &str) -> Result<String, Error> {
 }
 
 /// Runs argon2id with the salt and the parameters of `hash`.
-fn derive(password: &str, hash: &PasswordHash<'_>) -> Result<Output, Error> {
+fn derive(password: &str, hash: &PasswordHash) -> Result<Output, Error> {
     let params = Params::try_from(hash)?;
-    let mut salt = [0; Salt::MAX_LENGTH];
-    let salt = hash.salt.ok_or(Error::PhcStringField)?.decode_b64(&mut salt)?;
+    let salt = hash.salt.ok_or(Error::SaltInvalid)?;
     let mut memory = Vec::with_capacity(RESERVED_BLOCKS);
     memory.resize(params.block_count(), Block::default());
 
     let mut output = [0; Params::DEFAULT_OUTPUT_LEN];
     Argon2::from(params).hash_password_into_with_memory(
         password.as_bytes(),
-        salt,
+        &salt,
         &mut output,
         &mut memory[..],
     )?;
-    Output::new(&output)
+    Ok(Output::new(&output)?)
 }
 
 /// Returns whether the password matches the hash. Without a hash (unknown user, or user without a password) it
@@ -121,7 +120,7 @@ mod tests {
 
         let cheaper = Argon2::from(Params::new(64, 1, 1, None).unwrap());
         let theirs = cheaper
-            .hash_password(b"secret", parsed.salt.unwrap())
+            .hash_password_with_salt(b"secret", &parsed.salt.unwrap())
             .unwrap()
             .to_string();
         assert!(verify((), "secret".into(), Some(theirs.clone())).await.unwrap());

@@ -66,7 +66,7 @@ fn start(
     session: &Session,
     home_id: HomeId,
 ) -> StartSession {
-    let span = |ms: Option<u64>| ms.map(|ms| HumanDuration(ms).to_string()).unwrap_or_default();
+    let span = |ms: Option<u64>| ms.map_or_default(|ms| HumanDuration(ms).to_string());
     let options = &session.options;
     let memory = Some(Memory(options.memory));
     let cpu = Some(Cpu(options.cpu));
@@ -78,10 +78,7 @@ fn start(
         escape_for_kubernetes(&mut manifest);
     }
     let create_home = command.payload == Payload::CreateHome(home_id);
-    let assignment = state
-        .home(&home_id)
-        .map(|home| home.assignment)
-        .unwrap_or_default();
+    let assignment = state.home(&home_id).map_or_default(|home| home.assignment);
     StartSession {
         target,
         user: session.user.clone(),

@@ -265,7 +265,7 @@ impl Monitor {
                     .or_else(|| addresses.into_iter().next())
                     .unwrap_or_default()
             },
-            revision: report.map(|report| report.revision).unwrap_or_default(),
+            revision: report.map_or_default(|report| report.revision),
             digest: report
                 .and_then(|report| report.checkpoints.sets.back())
                 .map(|last| format!("{}:{:016x}", last.index, last.digest)),

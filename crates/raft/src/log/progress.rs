@@ -60,11 +60,8 @@ impl LogProgress {
             .completed
             .filter(|(end, _)| end.elapsed() < SYNC_RETENTION);
         SyncTimes {
-            running: progress
-                .running_since
-                .map(|since| since.elapsed())
-                .unwrap_or_default(),
-            completed: recent.map(|(_, duration)| duration).unwrap_or_default(),
+            running: progress.running_since.map_or_default(|since| since.elapsed()),
+            completed: recent.map_or_default(|(_, duration)| duration),
         }
     }
 

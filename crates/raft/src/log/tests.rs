@@ -303,7 +303,7 @@ async fn killed_process_loses_no_acknowledged_entry() {
     }
     if let Some(data) = std::env::var_os(CHILD) {
         let mut log = Log::on_disk(Path::new(&data)).unwrap();
-        for index in 0.. {
+        for index in 0..u64::MAX {
             append(&mut log, [entry(1, index, 300)]).await.unwrap();
             println!("\nacknowledged {index}");
         }

@@ -207,7 +207,7 @@ impl Peers {
     /// Connects to new members and disconnects removed ones. Addresses are ordered by preference.
     pub(crate) fn set(&self, members: &BTreeMap<NodeId, Vec<String>>) {
         for (id, addrs) in members.iter().filter(|(id, _)| **id != self.own_id) {
-            let first = addrs.first().map(String::as_str).unwrap_or_default();
+            let first = addrs.first().map_or_default(String::as_str);
             self.ensure(*id, first).addrs.set(addrs.clone());
         }
         for (id, peer) in &**self.map.load() {

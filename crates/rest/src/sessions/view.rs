@@ -296,7 +296,7 @@ pub(crate) fn program(
 ) -> api::SessionProgram {
     // A deleted session may have no manifest.
     let manifest = serde_json::from_str::<Manifest>(&record.manifest.text);
-    let mut spec = manifest.map(|manifest| manifest.spec).unwrap_or_default();
+    let mut spec = manifest.map_or_default(|manifest| manifest.spec);
     if !caller.may(state, Permission::ReadSessionVariables(record)) {
         for variable in &mut spec.env {
             variable.value.clear();

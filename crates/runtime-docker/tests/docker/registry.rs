@@ -128,7 +128,7 @@ async fn get_manifest(
     let fails = |left: usize| left.checked_sub(1);
     if state
         .failures
-        .fetch_update(Ordering::SeqCst, Ordering::SeqCst, fails)
+        .try_update(Ordering::SeqCst, Ordering::SeqCst, fails)
         .is_ok()
     {
         return (StatusCode::INTERNAL_SERVER_ERROR, "injected failure").into_response();

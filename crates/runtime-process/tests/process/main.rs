@@ -40,7 +40,8 @@ const SLEEP: &str = "exec sleep 1000";
 
 fn regent() -> PathBuf {
     let test = std::env::current_exe().unwrap();
-    let path = test.parent().unwrap().parent().unwrap().join("examples/shim");
+    let build = test.ancestors().find(|folder| folder.ends_with("build")).unwrap();
+    let path = build.with_file_name("examples").join("shim");
     assert!(
         path.exists(),
         "{} is missing: cargo build -p regent-runtime-process --examples",

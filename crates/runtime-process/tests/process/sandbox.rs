@@ -286,7 +286,7 @@ pub(crate) fn on_machines(user: u32, setups: &[String], test: impl AsyncFnOnce()
             .output()
     };
     for (program, copy) in [
-        (std::env::current_exe().unwrap(), "deps/test"),
+        (std::env::current_exe().unwrap(), "build/test"),
         (regent(), "examples/shim"),
     ] {
         let copy = folder.path().join(copy);
@@ -304,7 +304,7 @@ pub(crate) fn on_machines(user: u32, setups: &[String], test: impl AsyncFnOnce()
     for setup in setups {
         let output = machine(
             setup,
-            &["deps/test", "--exact", &name, "--ignored", "--nocapture"],
+            &["build/test", "--exact", &name, "--ignored", "--nocapture"],
         )
         .unwrap();
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();

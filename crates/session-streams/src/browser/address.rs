@@ -46,7 +46,7 @@ impl<'a> Addresses<'a> {
             shown = self.program;
             replace(headers, &[header::ORIGIN, header::REFERER], self.public, shown);
         }
-        let client = self.client.map(|client| client.to_string()).unwrap_or_default();
+        let client = self.client.map_or_default(|client| client.to_string());
         let values = [
             ("host", shown.host),
             ("x-forwarded-for", client.as_str()),

@@ -23,7 +23,7 @@ struct Spec {
 pub fn all(session: &Session) -> Vec<ManifestPort> {
     // Validated when the template was created.
     let manifest = serde_json::from_str::<Manifest>(&session.manifest.text);
-    manifest.map(|manifest| manifest.spec.ports).unwrap_or_default()
+    manifest.map_or_default(|manifest| manifest.spec.ports)
 }
 
 /// Returns a program that the command of a port requires, and that the agent has not found in the session.

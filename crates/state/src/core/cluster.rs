@@ -55,9 +55,7 @@ impl State {
 
     /// Returns the limits of users who have the role `user` and no limit of their own.
     pub fn default_quota(&self) -> Quota {
-        self.cluster()
-            .map(|cluster| cluster.default_quota)
-            .unwrap_or_default()
+        self.cluster().map_or_default(|cluster| cluster.default_quota)
     }
 
     /// Returns the quota that applies to a user.
@@ -137,7 +135,7 @@ pub(crate) fn audit_request(txn: &mut Txn<'_>, request: &AuditedRequest) -> Appl
     match request {
         AuditedRequest::Transfer(to) => {
             txn.authorize(Permission::TransferLeadership)?;
-            let to = to.map(|to| format!("to node {to}")).unwrap_or_default();
+            let to = to.map_or_default(|to| format!("to node {to}"));
             txn.emit(EventKind::ClusterTransferRequested, cluster, &to);
         }
         AuditedRequest::RecoveryKey => {

@@ -239,8 +239,8 @@ impl Indexes {
 
     /// Updates the indexes for a changed session. Does nothing if no index key has changed, which is the common case.
     pub(crate) fn change_session(&mut self, old: Option<&Session>, new: Option<&Session>) {
-        let before = old.map(SessionKeys::of).unwrap_or_default();
-        let after = new.map(SessionKeys::of).unwrap_or_default();
+        let before = old.map_or_default(SessionKeys::of);
+        let after = new.map_or_default(SessionKeys::of);
         let Some(Session { name, .. }) = new.or(old) else {
             return;
         };

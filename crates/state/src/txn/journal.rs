@@ -110,7 +110,7 @@ impl Journal {
             usages: only_charged.filter_map(|key| usage(state, key)).collect(),
             removed_results,
             results,
-            actor: actor.map(Actor::to_string).unwrap_or_default(),
+            actor: actor.map_or_default(Actor::to_string),
             token: actor.and_then(Actor::client).map(|client| client.token.clone()),
             events: events.collect(),
         }

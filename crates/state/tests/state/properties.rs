@@ -224,7 +224,7 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
                     .map(|c| format!("{}@{}", c.lease, c.place)),
                 b,
             );
-            let lapsed = lapsed.map(|one| format!("lapsed={one}")).unwrap_or_default();
+            let lapsed = lapsed.map_or_default(|one| format!("lapsed={one}"));
             format!("end {lease} {lapsed}")
         }
         46 => format!("restart {session} command=c{at} as={caller}"),

@@ -4,7 +4,6 @@
 //! under the same token.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,9 +30,9 @@ pub(super) async fn keep(
     location: Location,
     config: &AgentConfig,
     target: &Target,
-) -> Infallible {
+) -> ! {
     let Some(ttl_ms) = config.host_timeout_ms else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await
     };
     let renewer = Arc::new(Renewer {
         context: context.clone(),

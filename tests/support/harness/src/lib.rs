@@ -94,11 +94,12 @@ pub fn untar(archive: &[u8]) -> tempfile::TempDir {
 
 /// Returns the path of the `regent` binary that Cargo built with the running test.
 ///
-/// Cargo puts tests into `deps`, below the folder of the binaries.
+/// Cargo puts tests below `build`, which is beside the binaries.
 pub fn regent() -> &'static str {
     static REGENT: LazyLock<String> = LazyLock::new(|| {
         let test = std::env::current_exe().unwrap();
-        let regent: PathBuf = test.parent().unwrap().with_file_name("regent");
+        let build = test.ancestors().find(|folder| folder.ends_with("build")).unwrap();
+        let regent: PathBuf = build.with_file_name("regent");
         assert!(
             regent.is_file(),
             "{} is missing; run `cargo build`",

@@ -307,7 +307,9 @@ fn unhex(text: &str) -> Vec<u8> {
         _ => panic!("strace writes \\xNN, not {:?}", char::from(byte)),
     };
     text.as_bytes()
-        .chunks_exact(4)
+        .as_chunks::<4>()
+        .0
+        .iter()
         .map(|chunk| digit(chunk[2]) * 16 + digit(chunk[3]))
         .collect()
 }

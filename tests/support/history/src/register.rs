@@ -438,7 +438,7 @@ mod tests {
     fn a_call(value: u64) -> impl Strategy<Value = Call> {
         let times = (0u64..30, 0u64..12, prop::bool::weighted(0.2));
         (times, 0u8..4, 0u64..5).prop_map(move |((invoked, long, unknown), kind, other)| {
-            let returned = Some(invoked + long).filter(|_| !unknown || kind > 1);
+            let returned = (!unknown || kind > 1).then_some(invoked + long);
             match kind {
                 0 => call(invoked, returned, Op::Write(value)),
                 1 if other != value => call(

@@ -52,10 +52,7 @@ pub(super) async fn run(client: &Client, args: AddArgs, format: Format) -> anyho
             (MachineRole::Agent, Some(count @ 2..)) => format!("{count} machines with only an agent"),
             (MachineRole::Agent, _) => "one machine with only an agent".to_owned(),
         };
-        let replace = args
-            .replace
-            .map(|dead| format!(" --replace {dead}"))
-            .unwrap_or_default();
+        let replace = args.replace.map_or_default(|dead| format!(" --replace {dead}"));
         output::note(&format!(
             "the token below admits {machines} within {lifetime}. Run there:\n  sudo regent join TOKEN{replace}"
         ));

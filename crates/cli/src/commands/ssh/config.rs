@@ -87,7 +87,7 @@ pub(super) fn options(folder: &Folder) -> anyhow::Result<Vec<String>> {
 fn program() -> anyhow::Result<PathBuf> {
     let own = std::env::current_exe()?;
     let resolved = own.canonicalize()?;
-    let called = std::env::args_os().next().map(PathBuf::from).unwrap_or_default();
+    let called = std::env::args_os().next().map_or_default(PathBuf::from);
     let path = std::env::var_os("PATH").unwrap_or_default();
     let in_path = std::env::split_paths(&path)
         .filter(|folder| folder.is_absolute())

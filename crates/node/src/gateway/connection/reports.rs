@@ -488,7 +488,7 @@ pub fn reported(report: SessionReport) -> ReportedSession {
         },
         reason: report.reason,
         url: report.url.as_deref().and_then(http_url),
-        metadata: metadata.map(stored_json).unwrap_or_default(),
+        metadata: metadata.map_or_default(stored_json),
         home: report.home_id,
         exit,
         last_output: report.last_output.map(Into::into),

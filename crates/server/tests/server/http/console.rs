@@ -30,10 +30,7 @@ async fn send(node: &Node, method: Method, path: &str, headers: &[(HeaderName, &
 }
 
 fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> &'a str {
-    headers
-        .get(name)
-        .map(|value| value.to_str().unwrap())
-        .unwrap_or_default()
+    headers.get(name).map_or_default(|value| value.to_str().unwrap())
 }
 
 #[tokio::test]

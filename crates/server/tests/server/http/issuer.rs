@@ -126,7 +126,10 @@ impl Issuer {
     pub(crate) async fn with_tls(&self) -> (String, String) {
         let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let key = made.signing_key.serialize_der().try_into().unwrap();
-        let config = regent_tls::ServerConfig::builder().with_no_client_auth();
+        let config = regent_tls::ServerConfig::builder_with_provider(regent_tls::provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_no_client_auth();
         let config = config
             .with_single_cert(vec![made.cert.der().clone()], key)
             .unwrap();

@@ -209,7 +209,7 @@ impl Record for Agent {
     fn stamp(&mut self, old: Option<&Self>, revision: Revision, now: Timestamp) {
         self.changed = revision;
         self.updated_at = now;
-        self.allocated = old.map(|old| old.allocated).unwrap_or_default();
+        self.allocated = old.map_or_default(|old| old.allocated);
     }
 }
 

@@ -24,9 +24,7 @@ impl State {
 
     /// Returns the revision of the last rotation, or 0.
     pub fn rotated_at(&self) -> Revision {
-        self.cluster()
-            .map(|cluster| cluster.rotated_at)
-            .unwrap_or_default()
+        self.cluster().map_or_default(|cluster| cluster.rotated_at)
     }
 
     /// Returns the members for which a rotation still waits.

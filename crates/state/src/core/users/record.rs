@@ -57,7 +57,7 @@ impl Record for User {
 
     fn stamp(&mut self, old: Option<&Self>, revision: Revision, _: Timestamp) {
         self.changed = revision;
-        self.used = old.map(|old| old.used).unwrap_or_default();
+        self.used = old.map_or_default(|old| old.used);
     }
 }
 

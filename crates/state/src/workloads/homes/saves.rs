@@ -145,7 +145,7 @@ impl State {
         let profile = SaveProfile {
             is_container: agent.capabilities.isolation == Some(Isolation::Container),
             placement: session.map_or_else(Placement::default, |session| session.options.placement.clone()),
-            needs: manifest.map(|manifest| manifest.needs).unwrap_or_default(),
+            needs: manifest.map_or_default(|manifest| manifest.needs),
             rules: rules.filter(|rules| !rules.is_disabled)?,
         };
         Some(Arc::new(Saves::new(home.id, agent.id.clone(), profile)))

@@ -380,7 +380,7 @@ impl State {
         let grant = session.as_ref().and_then(|session| session.host_grant());
         let grant = grant.filter(|grant| lease.is_some_and(|lease| lease.is_held_under(grant.token)));
         Exclusive {
-            host_token: grant.map(|grant| grant.token).unwrap_or_default(),
+            host_token: grant.map_or_default(|grant| grant.token),
         }
     }
 }

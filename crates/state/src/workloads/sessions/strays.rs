@@ -68,7 +68,7 @@ pub(super) fn stop_stray(txn: &mut Txn<'_>, agent: &AgentId, report: &ReportedSe
         Some(report.name.clone()),
         Action::StopSession,
     );
-    stop.start = session.map(|session| session.start()).unwrap_or_default();
+    stop.start = session.map_or_default(|session| session.start());
     match report.start {
         ReportedStart::Id(id) => stop.start = id,
         ReportedStart::Generation(number) => stop.generation = number,

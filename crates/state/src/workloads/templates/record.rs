@@ -192,7 +192,7 @@ impl Manifest {
     /// Returns the settings as they were written, so that rules can tell an explicit value from a default.
     pub(crate) fn spec(&self) -> ManifestSpec {
         let parsed = serde_json::from_str::<regent_types::template::Manifest>(&self.text);
-        parsed.map(|manifest| manifest.spec).unwrap_or_default()
+        parsed.map_or_default(|manifest| manifest.spec)
     }
 }
 

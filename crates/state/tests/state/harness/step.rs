@@ -543,7 +543,7 @@ fn manifest(text: &str) -> Manifest {
     let parsed = serde_json::from_str::<regent_types::template::Manifest>(text);
     Manifest {
         text: text.into(),
-        needs: parsed.map(|parsed| Needs::from(&parsed.spec)).unwrap_or_default(),
+        needs: parsed.map_or_default(|parsed| Needs::from(&parsed.spec)),
     }
 }
 
@@ -1244,7 +1244,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
         ),
         "host-timeout" => {
             let id = agent(step.arg(0));
-            let changed = state.agent(&id).map(|agent| agent.changed).unwrap_or_default();
+            let changed = state.agent(&id).map_or_default(|agent| agent.changed);
             (Operation::HostTimedOut { id, changed }, true)
         }
         "hibernate" => (Operation::HibernateSession(action()), false),
@@ -1507,8 +1507,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                     issuer: world
                         .state
                         .provider(&provider)
-                        .map(|record| record.issuer.clone())
-                        .unwrap_or_default(),
+                        .map_or_default(|record| record.issuer.clone()),
                     provider,
                     subject: step.text("subject", "1"),
                     claimed_name: Some(name.clone()),

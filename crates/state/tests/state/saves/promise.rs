@@ -324,8 +324,7 @@ impl Model {
         let own = self.files(&key.id, repository.head.saves);
         let mut taken = repository
             .open_base()
-            .map(|base| self.files(&base.repository, base.number))
-            .unwrap_or_default();
+            .map_or_default(|base| self.files(&base.repository, base.number));
         taken.retain(|chunk| !compacts || chunks.contains(chunk));
         let added = &(&chunks | &taken) - &own;
 

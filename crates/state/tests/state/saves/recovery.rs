@@ -333,7 +333,7 @@ fn home_gets_the_last_save_that_the_copied_stores_have() {
         run(&mut past.world, "admit 1; store 1; connect b; lost a; timers");
 
         let saves = saves(&past.world);
-        assert_eq!(saves.history.latest, Some(first).filter(|_| whole == 1));
+        assert_eq!(saves.history.latest, (whole == 1).then_some(first));
         let said =
             (saves.history.notices.first().cloned()).or_else(|| past.world.state.lack_of_protection(saves));
         let expected = ["before the first save", "from the save of"][whole as usize];

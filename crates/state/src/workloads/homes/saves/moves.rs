@@ -113,7 +113,7 @@ impl Saves {
         history.held = history.latest.clone();
         self.jobs.based = revision;
         self.jobs.progress = None;
-        self.jobs.origin = self.target().map(|target| target.origin).unwrap_or_default();
+        self.jobs.origin = self.target().map_or_default(|target| target.origin);
         self.jobs.reader = None;
         self.transfer.finish();
     }
