@@ -31,7 +31,7 @@ export async function receive(body: ReadableStream<Uint8Array>, limit: number): 
 export async function unpack(archive: Blob): Promise<TarFile[]> {
   const files: TarFile[] = [];
   let longName = '';
-  for (let at = 0; ; ) {
+  for (let at = 0; ;) {
     if (at + BLOCK > archive.size) throw new Error(DAMAGED);
     const header = new Uint8Array(await archive.slice(at, at + BLOCK).arrayBuffer());
     if (header.every((byte) => byte === 0)) return files;
