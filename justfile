@@ -103,6 +103,11 @@ bench-counts:
     cargo build --release --locked
     benches/counts.py --regent target/release/regent
 
+# Measure a cluster with 10,000 agents that reconnect at once, and with more writers than it can serve.
+bench-overload:
+    cargo build --release --locked
+    benches/overload.py --regent target/release/regent
+
 # Measure the longest wait of a write while an agent with 5,000 sessions and aged homes is lost.
 bench-lost-agent:
     cargo build --release --locked -p regent -p regent-states

@@ -146,6 +146,8 @@ type Error struct {
 	Code string `json:"code"`
 	// Description for people.
 	Detail string `json:"detail"`
+	// Milliseconds after which an overloaded cluster wants the request again. Zero for other errors.
+	RetryAfterMs int64 `json:"retryAfterMs"`
 }
 
 func (e *Error) Error() string {
@@ -166,6 +168,16 @@ func isRetryable(err error) bool {
 	}
 	return response.Status >= http.StatusInternalServerError || response.Status == http.StatusTooManyRequests ||
 		hasCode(err, "busy", "leases_frozen")
+}
+
+// overloadDelay returns the time that an overloaded cluster asks to wait, plus up to as much again. It is zero for other errors.
+func overloadDelay(err error) time.Duration {
+	var response *Error
+	if !errors.As(err, &response) || response.RetryAfterMs <= 0 {
+		return 0
+	}
+	asked := time.Duration(response.RetryAfterMs) * time.Millisecond
+	return asked + mathrand.N(asked)
 }
 
 // usefulness ranks errors: the answer of a node explains more than that of a proxy, and both more than a failed connection.
@@ -227,7 +239,9 @@ func (c *Client) send(ctx context.Context, r request) (reply, error) {
 		if attempts == len(c.urls) {
 			c.logger.Warn("request failed on all nodes; retrying", "lease", r.lease, "error", cause)
 		}
-		if attempts%len(c.urls) == 0 {
+		if delay := overloadDelay(err); delay > 0 {
+			sleep(ctx, delay)
+		} else if attempts%len(c.urls) == 0 {
 			sleep(ctx, mathrand.N(backoff))
 			backoff = min(2*backoff, maxBackoff)
 		}

@@ -54,6 +54,19 @@ func grantsOnly(w http.ResponseWriter, request *http.Request) {
 	grant(w, 7, false)
 }
 
+func TestOverloadedClusterIsAskedAgainAfterItsDelay(t *testing.T) {
+	overloaded := func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(http.StatusTooManyRequests)
+		fmt.Fprint(w, `{"code": "busy", "detail": "overloaded", "retryAfterMs": 300}`)
+	}
+	elector, _ := scripted(t, overloaded, grantsOnly)
+	started := time.Now()
+	must(elector.Campaign(t.Context())).end(ErrResigned)
+	if waited := time.Since(started); waited < 300*time.Millisecond {
+		t.Fatal("the next node was asked after", waited)
+	}
+}
+
 func TestSuspendEndsTheLeadership(t *testing.T) {
 	for name, hasEnded := range map[string]func(*Leadership) bool{
 		"IsValid": func(l *Leadership) bool { return !l.IsValid() },

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from unittest.mock import AsyncMock
@@ -125,6 +126,25 @@ async def test_new_states_fields_and_codes_are_tolerated(newer_cluster: str) -> 
     for path in ("redirect", "page"):
         with pytest.raises(errors.ApiError, match="unexpected response"):
             await client.request("GET", path)
+
+
+async def test_overloaded_cluster_is_asked_again_after_its_delay() -> None:
+    busy = {"code": "busy", "status": 429}
+    answers = [{**busy, "retryAfterMs": 300}, {"status": 200}, {"code": "outcome_unknown", "status": 504}, busy]
+    times = []
+
+    async def answer(_: web.Request) -> web.Response:
+        times.append(time.monotonic())
+        body = answers.pop(0)
+        return web.json_response(body, status=int(str(body["status"])))
+
+    application = web.Application()
+    application.router.add_route("*", "/{path:.*}", answer)
+    async with Server(application) as server, AsyncClient([str(server.make_url(""))] * 2, "token") as client:
+        await client.request("POST", "any")
+        assert times[1] - times[0] >= 0.3
+        with pytest.raises(errors.OutcomeUnknown):
+            await client.request("POST", "any")
 
 
 async def test_failed_wait_deletes_the_session_and_stalled_copies_end(

@@ -129,6 +129,7 @@ impl<'a> LeaseRequest<'a> {
             let wait_is_over = self.deadline.is_some_and(|deadline| {
                 deadline.saturating_duration_since(Instant::now()) <= self.request_wait / ROUNDING_PART
             });
+            let overload_delay = failure.overload_delay();
             // The queue is full, or the cluster grants no leases yet after a restore.
             let is_temporarily_closed = matches!(failure.error.code(), Some(Code::Busy | Code::LeasesFrozen))
                 && !self.request_wait.is_zero();
@@ -167,13 +168,13 @@ impl<'a> LeaseRequest<'a> {
                 if no_server_runs || self.retry_deadline.is_some_and(|end| Instant::now() >= end) {
                     return Err(failure.error);
                 }
-                if failed_servers % count != 0 && !is_temporarily_closed {
+                if failed_servers % count != 0 && !is_temporarily_closed && overload_delay.is_none() {
                     continue; // without a delay, because the cluster keeps the position for two seconds only
                 }
             } else {
                 return Err(failure.error);
             }
-            tokio::time::sleep(backoff.next_delay()).await;
+            tokio::time::sleep(overload_delay.unwrap_or_else(|| backoff.next_delay())).await;
         }
     }
 

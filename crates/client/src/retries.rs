@@ -35,6 +35,13 @@ pub(crate) struct AttemptError {
 }
 
 impl AttemptError {
+    /// Returns the delay that an overloaded cluster asks for, plus up to as much again, so that its clients do not return together.
+    /// It holds for all servers, because they have one leader.
+    pub(crate) fn overload_delay(&self) -> Option<Duration> {
+        let asked = self.error.problem()?.retry_after()?;
+        Some(asked.mul_f64(rand::random_range(1.0..2.0)))
+    }
+
     /// Ranks errors by how much they tell the user.
     pub(crate) fn usefulness(&self) -> u8 {
         match self.error.code() {
@@ -130,6 +137,7 @@ impl<'a> Retries<'a> {
         }
         tracing::debug!(attempts = self.attempts, error = %failure.error, "attempt failed");
 
+        let overload_delay = failure.overload_delay();
         let (number, best) = match self.best.take() {
             Some((number, earlier))
                 if number + count > self.attempts && earlier.usefulness() > failure.usefulness() =>
@@ -138,7 +146,9 @@ impl<'a> Retries<'a> {
             }
             Some(_) | None => (self.attempts, failure),
         };
-        let delay = if self.attempts.is_multiple_of(count) {
+        let delay = if let Some(delay) = overload_delay {
+            delay
+        } else if self.attempts.is_multiple_of(count) {
             self.backoff.next_delay()
         } else {
             Duration::ZERO
@@ -163,7 +173,7 @@ fn with_outcome_of_all_attempts(error: Error, maybe_applied: bool) -> Error {
             maybe_applied,
             source,
         },
-        Error::Problem(problem) if maybe_applied && problem.status == 503 => {
+        Error::Problem(problem) if maybe_applied && matches!(problem.status, 429 | 503) => {
             Error::Problem(Box::new(Problem {
                 request_id: problem.request_id.clone(),
                 ..Problem::new(

@@ -291,7 +291,7 @@ pub(crate) fn classify_error_response(server: &str, status: StatusCode, body: &[
             is_retryable: matches!(
                 (problem.code, problem.status),
                 (Code::NoLeader | Code::NoQuorum | Code::NotServing, _) | (Code::Unknown, 503) | (_, 504)
-            ),
+            ) || problem.retry_after().is_some(),
             maybe_applied: matches!(problem.status, 500 | 504),
             connected: true,
             error: Error::Problem(Box::new(problem)),

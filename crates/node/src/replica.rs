@@ -120,6 +120,10 @@ impl regent_raft::Rules for Replica {
         request.operation.is_small()
     }
 
+    fn is_urgent(request: &Request) -> bool {
+        request.is_urgent()
+    }
+
     fn evaluate(
         draft: Draft,
         meta: &Meta,

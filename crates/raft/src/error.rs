@@ -23,8 +23,8 @@ pub enum ProposeError {
         /// Members that this node can reach, including itself.
         reachable: Vec<NodeId>,
     },
-    /// Too many proposals are in flight. The write has no effect.
-    #[error("too many writes in flight; retry later")]
+    /// Too many proposals are in flight, or this one has waited too long behind others. The write has no effect.
+    #[error("the cluster has more writes than it can commit; retry later")]
     Busy,
     /// The encoded operation exceeds the size limit. The write has no effect.
     #[error("the operation is too large: {size} bytes encoded, the maximum is {limit}")]

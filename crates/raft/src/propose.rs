@@ -9,9 +9,11 @@
 //! failures leave the outcome unknown. Refused proposals are retried until their deadline, because elections
 //! and leadership transfers are short.
 
+mod backlog;
 pub(crate) mod leader;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -45,6 +47,19 @@ const MAX_BATCH: usize = 512;
 /// exceed this.
 const MAX_BATCH_BYTES: usize = 1024 * 1024;
 
+/// Bytes of replies to one frame after which the leader evaluates no more of its proposals. It is half of the largest frame, because
+/// the size of a reply is known only after its evaluation.
+const MAX_REPLY_BYTES: usize = 2 * 1024 * 1024;
+
+/// Maximum difference between the deadlines in one frame. The leader learns only the latest of them.
+const MAX_DEADLINE_SPREAD: Duration = Duration::from_secs(1);
+
+/// A proposal may wait in a queue for one part in this many of its time. The rest is for the commit.
+const WAITING_PART: u32 = 3;
+
+/// A shorter wait is no sign of overload. It matters to the retries after an election, which have little time left.
+const MIN_WAIT: Duration = Duration::from_millis(250);
+
 /// Maximum frames in flight to the leader. While this many are in flight, the next batch grows.
 const MAX_FRAMES: usize = 16;
 
@@ -68,15 +83,49 @@ pub struct Proposed<A> {
 pub(crate) struct PendingProposal {
     body: Bytes,
     deadline: Instant,
+    /// Time after which it is refused, if it is still queued.
+    late_at: Instant,
     reply: oneshot::Sender<ProposeReply>,
+    /// Size of the replies to its frame so far, if another node has forwarded it.
+    reply_bytes: Option<Arc<AtomicUsize>>,
     /// Counts towards the maximum in flight; released with the reply.
     _permit: OwnedSemaphorePermit,
 }
 
 impl PendingProposal {
-    /// Returns false if the caller has stopped waiting.
-    fn is_awaited(&self) -> bool {
-        !self.reply.is_closed() && self.deadline > Instant::now()
+    fn new(
+        body: Bytes,
+        deadline: Instant,
+        permit: OwnedSemaphorePermit,
+    ) -> (Self, oneshot::Receiver<ProposeReply>) {
+        let (reply, response) = oneshot::channel();
+        let now = Instant::now();
+        let wait = (deadline.saturating_duration_since(now) / WAITING_PART).max(MIN_WAIT);
+        let pending = Self {
+            body,
+            deadline,
+            late_at: deadline.min(now + wait),
+            reply,
+            reply_bytes: None,
+            _permit: permit,
+        };
+        (pending, response)
+    }
+
+    /// Returns true if the caller has stopped waiting, or might do so before the commit.
+    fn is_late(&self, now: Instant) -> bool {
+        self.reply.is_closed() || now >= self.late_at
+    }
+
+    fn has_room_for_reply(&self) -> bool {
+        let bytes = self.reply_bytes.as_ref();
+        bytes.is_none_or(|bytes| bytes.load(Ordering::Relaxed) < MAX_REPLY_BYTES)
+    }
+
+    fn count_reply(&self, reply: &Reply) {
+        if let Some(bytes) = &self.reply_bytes {
+            bytes.fetch_add(reply.applied.len(), Ordering::Relaxed);
+        }
     }
 
     fn answer(self, reply: ProposeReply) {
@@ -169,18 +218,12 @@ impl Proposals {
                 None => None,
             };
             if let Some(queue) = queue {
-                let (reply, response) = oneshot::channel();
                 let permit = self
                     .own
                     .clone()
                     .try_acquire_owned()
                     .map_err(|_| ProposeError::Busy)?;
-                let pending = PendingProposal {
-                    body: body.clone(),
-                    deadline,
-                    reply,
-                    _permit: permit,
-                };
+                let (pending, response) = PendingProposal::new(body.clone(), deadline, permit);
                 if queue.try_send(pending).is_err() {
                     return Err(ProposeError::Busy);
                 }
@@ -216,6 +259,7 @@ impl Proposals {
     /// Queues proposals that another node forwarded, and returns one reply per proposal.
     pub(crate) async fn propose_forwarded(&self, timeout: Duration, bodies: Vec<Bytes>) -> Vec<ProposeReply> {
         let deadline = Instant::now() + timeout;
+        let reply_bytes = Arc::new(AtomicUsize::new(0));
         let mut responses = Vec::with_capacity(bodies.len());
         for body in bodies {
             if body.len() > MAX_PROPOSAL
@@ -229,13 +273,8 @@ impl Proposals {
                 responses.push(Err(ProposeReply::Busy));
                 continue;
             };
-            let (reply, response) = oneshot::channel();
-            let pending = PendingProposal {
-                body,
-                deadline,
-                reply,
-                _permit: permit,
-            };
+            let (mut pending, response) = PendingProposal::new(body, deadline, permit);
+            pending.reply_bytes = Some(reply_bytes.clone());
             responses.push(match self.local.try_send(pending) {
                 Ok(()) => Ok(response),
                 Err(_) => Err(ProposeReply::Busy),
@@ -278,14 +317,11 @@ async fn run_forward(context: &Arc<NodeContext>, mut queue: mpsc::Receiver<Pendi
         if waiting.is_empty() && gather(&mut queue, &mut waiting, MAX_BATCH).await == 0 {
             return;
         }
-        waiting.retain(PendingProposal::is_awaited);
-        let mut bytes = 0;
-        let fits = waiting.iter().take_while(|pending| {
-            bytes += pending.body.len();
-            bytes <= MAX_BATCH_BYTES.max(pending.body.len())
-        });
-        let count = fits.count();
-        let batch: Vec<PendingProposal> = waiting.drain(..count).collect();
+        let now = Instant::now();
+        for late in waiting.extract_if(.., |pending| pending.is_late(now)) {
+            late.answer(ProposeReply::Busy);
+        }
+        let batch = take_frame(&mut waiting);
         if batch.is_empty() {
             continue;
         }
@@ -296,6 +332,23 @@ async fn run_forward(context: &Arc<NodeContext>, mut queue: mpsc::Receiver<Pendi
             drop(frame);
         });
     }
+}
+
+/// Takes the first proposal, and those that fit into its frame and have a similar deadline.
+fn take_frame(waiting: &mut Vec<PendingProposal>) -> Vec<PendingProposal> {
+    let Some(first) = waiting.first().map(|pending| pending.deadline) else {
+        return Vec::new();
+    };
+    let mut bytes = 0;
+    let fits = |pending: &mut PendingProposal| {
+        let distance = pending.deadline.max(first) - pending.deadline.min(first);
+        if distance > MAX_DEADLINE_SPREAD / 2 {
+            return false;
+        }
+        bytes += pending.body.len();
+        bytes <= MAX_BATCH_BYTES.max(pending.body.len())
+    };
+    waiting.extract_if(.., fits).collect()
 }
 
 async fn forward(context: &NodeContext, leader: Option<NodeId>, batch: Vec<PendingProposal>) {

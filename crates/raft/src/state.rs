@@ -68,6 +68,8 @@ pub trait Rules: State + Default {
     fn draft(&self) -> Self::Draft;
     /// Returns true if the evaluation of a request is so short that it needs no thread of its own.
     fn is_small(request: &Self::Request) -> bool;
+    /// Returns true if a request goes before others that wait for the leader.
+    fn is_urgent(request: &Self::Request) -> bool;
     /// Evaluates a request, and returns the draft for the next one. A failure consumes the draft.
     fn evaluate(
         draft: Self::Draft,

@@ -71,6 +71,16 @@ pub struct Request {
 }
 
 impl Request {
+    /// Returns true if it ends or continues work that the cluster has accepted, or elects a leader. Under overload, such requests go
+    /// before those that bring new work.
+    pub fn is_urgent(&self) -> bool {
+        match self.operation {
+            Operation::AgentConnected(_) => false,
+            Operation::Campaign(_) | Operation::ReleaseLease { .. } | Operation::CancelCommand { .. } => true,
+            _ => matches!(self.caller, Caller::Node(_)),
+        }
+    }
+
     /// Encodes the request. Fails if it needs a higher feature level.
     pub fn encode(&self, level: u32) -> Result<Vec<u8>, CodecError> {
         if let Operation::PutTemplate(op) = &self.operation

@@ -1,5 +1,7 @@
 //! Error responses: `application/problem+json` documents (RFC 9457) with a stable `code`.
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::lenient::{self, Fallback};
@@ -78,7 +80,8 @@ pub enum Code {
     UnsupportedMediaType,
     /// 422: the `Idempotency-Key` was already used with another request.
     IdempotencyKeyReused,
-    /// 429: a queue is full or a limit is reached; retry after `Retry-After`.
+    /// 429: a queue is full or a limit is reached; retry after `Retry-After`. If the cause is overload, the member
+    /// `retryAfterMs` has that time too, and clients repeat the request by themselves.
     Busy,
     /// 500: an internal error. The outcome of a write is unknown.
     Internal,
@@ -266,6 +269,17 @@ impl Problem {
     /// Returns the next action for the session that the request has not reached.
     pub fn next_action(&self) -> Option<NextAction> {
         NextAction::deserialize(self.extra.get(NextAction::KEY)?).ok()
+    }
+
+    /// Member of a `busy` error of an overloaded cluster: the milliseconds after which the request should be sent again.
+    pub const RETRY_AFTER_MS: &str = "retryAfterMs";
+
+    /// Returns the time after which to repeat a request that an overloaded cluster has refused. `None` for all other errors.
+    pub fn retry_after(&self) -> Option<Duration> {
+        self.extra
+            .get(Self::RETRY_AFTER_MS)?
+            .as_u64()
+            .map(Duration::from_millis)
     }
 
     /// Creates a problem document with the title and status of the code.

@@ -13,7 +13,7 @@ from typing import Any
 
 from . import errors
 from ._guard import Guard, Schedule, boot_ms
-from ._transport import ATTEMPT_TIMEOUT, Transport, backoff, is_retryable, log, new_key, now, route
+from ._transport import ATTEMPT_TIMEOUT, Transport, backoff, is_retryable, log, new_key, now, overload_delay, route
 from .errors import ApiError, LeaseHeld, RegentError
 
 # A candidate leaves a frozen node after the sum of these two times.
@@ -170,6 +170,9 @@ async def _acquire(transport: Transport, target: str, body: dict[str, Any], dead
                 failed += 1
                 if failed == len(transport.urls):
                     log.warning("no node grants leases; retrying: %s", error)
+                if pause := overload_delay(error):
+                    await asyncio.sleep(min(pause, deadline - now()))
+                    continue
                 if failed % len(transport.urls) and not is_closed:
                     continue  # without a delay, because the cluster keeps the place for two seconds only
             else:

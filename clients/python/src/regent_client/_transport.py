@@ -71,6 +71,8 @@ class Transport:
                 except RegentError as error:
                     maybe_applied |= kind != "read" and is_maybe_applied(error)
                     if not is_retryable(error):
+                        if maybe_applied and isinstance(error, errors.Busy):
+                            raise errors._outcome_unknown(f"the request may have been applied: {error}") from error
                         raise
                     log.debug("request to %s failed: %s", self.urls[node], error)
                     failures.append(error)
@@ -80,6 +82,10 @@ class Transport:
                     self.preferred = (node + 1) % len(self.urls)
                     if now() >= deadline or (maybe_applied and kind == "once"):
                         deadline = 0
+                        break
+                    # All nodes have the same leader, so the next one is overloaded too.
+                    if pause := overload_delay(error):
+                        delay = pause
                         break
                 else:
                     self.preferred = node
@@ -227,7 +233,15 @@ def is_retryable(error: RegentError) -> bool:
         return isinstance(error, Unreachable)
     if not error.code:
         return error.status >= 500
+    if overload_delay(error):
+        return True
     return error.status in (503, 504) and error.code not in ("no_agents_available", "leases_frozen")
+
+
+def overload_delay(error: RegentError) -> float:
+    """Returns the seconds that an overloaded cluster asks to wait, plus up to as many again. Zero for other errors."""
+    asked_ms: int = error.problem.get("retryAfterMs", 0) if isinstance(error, ApiError) else 0
+    return asked_ms / 1000 * random.uniform(1, 2)
 
 
 def is_maybe_applied(error: RegentError) -> bool:

@@ -264,6 +264,42 @@ async fn rejected_requests_are_not_retried() {
     }
 }
 
+/// The answer of an overloaded cluster.
+fn overloaded(retry_after_ms: u64) -> (u16, String) {
+    let problem = Problem::new(Code::Busy, "scripted error").with(Problem::RETRY_AFTER_MS, retry_after_ms);
+    (problem.status, serde_json::to_string(&problem).unwrap())
+}
+
+#[tokio::test]
+async fn overloaded_cluster_is_asked_again_after_its_delay() {
+    let first = ScriptedNode::start([overloaded(300)]).await;
+    let second = ScriptedNode::start([created_session()]).await;
+    let started = std::time::Instant::now();
+    let client = client(&[&first.url, &second.url]);
+    client.create_session(&new_session()).await.unwrap();
+    assert!(started.elapsed() >= Duration::from_millis(300));
+}
+
+#[tokio::test]
+async fn delay_beyond_the_timeout_ends_the_call() {
+    let node = ScriptedNode::start([overloaded(3_600_000)]).await;
+    let error = client(&[&node.url])
+        .create_session(&new_session())
+        .await
+        .unwrap_err();
+    assert_eq!(error.code(), Some(Code::Busy));
+}
+
+#[tokio::test]
+async fn refusal_does_not_hide_an_earlier_attempt() {
+    let node = ScriptedNode::start([Code::OutcomeUnknown, Code::Busy].map(problem)).await;
+    let error = client(&[&node.url])
+        .create_session(&new_session())
+        .await
+        .unwrap_err();
+    assert!(error.is_outcome_unknown(), "{error}");
+}
+
 /// The second attempt took the lease from the next holder.
 #[tokio::test]
 async fn forced_release_is_not_retried() {

@@ -88,6 +88,13 @@ impl ApiError {
         failure
     }
 
+    /// Creates a 429 error after which clients repeat the request.
+    fn overloaded(detail: String) -> Self {
+        let problem =
+            Problem::new(Code::Busy, detail).with(Problem::RETRY_AFTER_MS, RETRY_AFTER_BUSY * 1_000);
+        Self::from(problem).retry_after(RETRY_AFTER_BUSY)
+    }
+
     /// Sets `Retry-After`, in seconds.
     #[must_use]
     pub fn retry_after(mut self, seconds: u64) -> Self {
@@ -250,7 +257,7 @@ impl From<ProposeError> for ApiError {
         match error {
             ProposeError::NoLeader { reachable } => no_leader(text, &reachable),
             ProposeError::NoQuorum { reachable } => no_quorum(text, &reachable),
-            ProposeError::Busy => Self::busy(text, RETRY_AFTER_BUSY),
+            ProposeError::Busy => Self::overloaded(text),
             ProposeError::TooLarge { .. } => Self::new(Code::TooLarge, text),
             ProposeError::NeedsUpgrade(_) => Self::new(Code::WrongState, text),
             ProposeError::Panicked(_) => Self::new(Code::Internal, text),
@@ -270,7 +277,7 @@ impl From<ReadError> for ApiError {
         match error {
             ReadError::NoLeader { reachable } => no_leader(text, &reachable),
             ReadError::NoQuorum { reachable } => no_quorum(text, &reachable),
-            ReadError::Busy => Self::busy(text, RETRY_AFTER_BUSY),
+            ReadError::Busy => Self::overloaded(text),
             ReadError::Timeout | ReadError::Stopped(_) => not_serving(text),
         }
     }

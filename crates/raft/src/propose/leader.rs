@@ -14,7 +14,6 @@
 //!   the log: another leader may have renewed a lease without changing the state.
 //! - No result leaves this module before its set is installed. That includes rejections, which may rest on other sets in flight.
 
-use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
 
@@ -27,6 +26,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::backlog::Backlog;
 use super::{MAX_BATCH, PendingProposal, Proposals};
 use crate::config::{LeaderId, TypeConfig};
 use crate::context::NodeContext;
@@ -53,7 +53,7 @@ pub(crate) async fn run<S: Rules>(proposals: Arc<Proposals>, mut queue: mpsc::Re
     let mut leadership = context.leadership.subscribe();
     let mut pipeline: Option<Pipeline<S>> = None;
     let mut gathered = Vec::with_capacity(MAX_BATCH);
-    let mut waiting = VecDeque::new();
+    let mut waiting = Backlog::new();
     loop {
         if waiting.is_empty() {
             tokio::select! {
@@ -62,25 +62,29 @@ pub(crate) async fn run<S: Rules>(proposals: Arc<Proposals>, mut queue: mpsc::Re
                 // A former leader gets no more proposals, and must not keep its draft.
                 _ = leadership.changed() => {}
             }
-            waiting.extend(gathered.drain(..));
+        }
+        // All of them, so that urgent ones can overtake.
+        let queued = (0..queue.len()).map_while(|_| queue.try_recv().ok());
+        for pending in gathered.drain(..).chain(queued) {
+            waiting.push(pending);
         }
         let own = leadership.borrow_and_update().own;
         if pipeline.as_ref().map(|pipeline| pipeline.leadership) != own {
             pipeline = own.map(Pipeline::new);
         }
-        waiting.retain(PendingProposal::is_awaited);
         if waiting.is_empty() {
             continue;
         }
 
         let (Some(pipeline), Some(raft)) = (&mut pipeline, context.raft.get()) else {
-            refuse(&mut waiting, &ProposeReply::NotLeader);
+            waiting.refuse_all(&ProposeReply::NotLeader);
             continue;
         };
         if context.leader_state() != LeaderState::Leading {
-            refuse(&mut waiting, &ProposeReply::NoQuorum);
+            waiting.refuse_all(&ProposeReply::NoQuorum);
             continue;
         }
+        waiting.refuse_late();
         let Some(draft) = pipeline.take_draft(context).await else {
             continue;
         };
@@ -92,12 +96,6 @@ pub(crate) async fn run<S: Rules>(proposals: Arc<Proposals>, mut queue: mpsc::Re
             .evaluate(context.offload, draft, meta, &mut waiting)
             .await;
         pipeline.append(context, raft, batch).await;
-    }
-}
-
-fn refuse(waiting: &mut VecDeque<PendingProposal>, reply: &ProposeReply) {
-    for pending in waiting.drain(..) {
-        pending.answer(reply.clone());
     }
 }
 
@@ -187,24 +185,18 @@ impl<S: Rules> Pipeline<S> {
         Some(state.draft())
     }
 
-    /// Evaluates the waiting proposals in order, until the draft must be replaced.
+    /// Evaluates the waiting proposals, until the batch is full or the draft must be replaced.
     async fn evaluate(
         &mut self,
         offload: Offload,
         mut draft: S::Draft,
         meta: Meta,
-        waiting: &mut VecDeque<PendingProposal>,
+        waiting: &mut Backlog<S>,
     ) -> Batch {
         let mut batch = Batch::default();
-        while let Some(pending) = waiting.pop_front() {
-            let request = match S::decode_request(&pending.body) {
-                Ok(request) => request,
-                Err(error) => {
-                    tracing::warn!(%error, "failed to decode a forwarded request; its node may run a newer version");
-                    pending.answer(ProposeReply::NeedsUpgrade);
-                    continue;
-                }
-            };
+        while batch.proposals.len() < MAX_BATCH
+            && let Some((pending, request)) = waiting.pop()
+        {
             let evaluation;
             (draft, evaluation) = match evaluate::<S>(offload, draft, meta, request).await {
                 Ok(evaluated) => evaluated,
@@ -265,6 +257,7 @@ impl Batch {
             revision: evaluation.revision.0,
             applied: evaluation.result.into(),
         };
+        pending.count_reply(&reply);
         if evaluation.is_rejection {
             disturbances::answer_early(&mut pending.reply, &reply);
         }
@@ -318,7 +311,7 @@ async fn answer<E>(
 mod tests {
     use bytes::Bytes;
     use futures::stream;
-    use tokio::sync::{Semaphore, oneshot};
+    use tokio::sync::Semaphore;
     use tokio::time::Instant;
 
     use super::*;
@@ -331,14 +324,10 @@ mod tests {
         let mut proposals = Vec::new();
         let mut responses = Vec::new();
         for _ in 0..3 {
-            let (reply, response) = oneshot::channel();
+            let permit = permits.clone().try_acquire_owned().unwrap();
+            let (pending, response) = PendingProposal::new(Bytes::new(), Instant::now(), permit);
             proposals.push(EvaluatedProposal {
-                pending: PendingProposal {
-                    body: Bytes::new(),
-                    deadline: Instant::now(),
-                    reply,
-                    _permit: permits.clone().try_acquire_owned().unwrap(),
-                },
+                pending,
                 parts: 2,
                 reply: Reply {
                     revision: 1,

@@ -6,6 +6,7 @@ mod erasure;
 mod identity;
 mod leader_failure;
 mod names;
+mod overload;
 mod replication;
 mod snapshots;
 mod support;

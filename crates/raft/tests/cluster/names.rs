@@ -143,15 +143,20 @@ impl Rules for Names {
         !matches!(request, Request::Delete(_))
     }
 
+    fn is_urgent(request: &Request) -> bool {
+        matches!(request, Request::Delete(_))
+    }
+
     fn evaluate(
         mut draft: Self,
         meta: &Meta,
         request: &Request,
     ) -> Result<(Self, Evaluation), EvaluationError> {
-        let applied = match request {
-            Request::Create(name, _) if draft.values.contains_key(&**name) => Err(Exists),
-            _ => Ok(()),
+        let existing = match request {
+            Request::Create(name, _) => draft.values.get(&**name).cloned(),
+            Request::Set(..) | Request::Delete(_) => None,
         };
+        let applied = if existing.is_some() { Err(Exists) } else { Ok(()) };
         let changes = encode(&ChangeSet {
             parent: draft.digest,
             at: meta.at,
@@ -163,7 +168,8 @@ impl Rules for Names {
         );
         let evaluation = Evaluation {
             changes,
-            result: encode(&applied),
+            // Nobody decodes the value. It lets a small request have a large reply.
+            result: encode(&(&applied, existing)),
             is_rejection: applied.is_err(),
             revision: draft.revision,
             digest: draft.digest,
