@@ -37,7 +37,11 @@ LIMITS = {
     "renewal: allocations": 95,
 }
 # Functions that do not count, because the clock decides how often they run.
-BACKGROUND = ["Turns::place_queued", "SnapshotStore::write", "PrometheusHandle::run_upkeep"]
+BACKGROUND = [
+    "Turns>::place_queued::<regent_node::ids::command_id>",
+    "SnapshotStore>::write",
+    "PrometheusHandle>::run_upkeep",
+]
 # With prctl, rustix finds the address of the vDSO, which valgrind has unmapped.
 WITHOUT_PRCTL = "strace -Df --seccomp-bpf --output=/dev/null --trace=prctl --inject=prctl:error=EINVAL".split()
 
