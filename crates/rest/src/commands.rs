@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result, find};
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
-use regent_node::api::paging::{Keys, contains};
+use regent_node::api::paging::Keys;
 use regent_node::api::query::{Name, NoQuery, Query, Read};
 use regent_node::api::{response, validate};
 use regent_node::ids;
@@ -19,7 +19,7 @@ use regent_state::record::{self, CommandState};
 use regent_state::{Operation, Permission, State};
 use regent_types::command::{self as api, CommandStatus};
 use regent_types::duration::HumanDuration;
-use regent_types::{AgentId, CommandId, SessionName, Time};
+use regent_types::{AgentId, CommandId, Revision, SessionName, Time};
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 use utoipa::IntoParams;
@@ -56,23 +56,28 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
             && query.agent.as_ref().is_none_or(|agent| command.agent == *agent)
             && query.status.is_none_or(|status| command.state.status() == status)
     };
-    // The table is sorted by random ids; `seq` is the order of creation.
-    let mut records: Vec<&Arc<record::Command>> = match &query.session {
-        Some(session) => state.commands_named(session).filter(matches_query).collect(),
-        None => state.commands().values().filter(matches_query).collect(),
+    let after = page.after(parse_seq)?.unwrap_or_default();
+    let records: Box<dyn Iterator<Item = &Arc<record::Command>>> = match &query.session {
+        Some(session) => Box::new(
+            state
+                .commands_named(session)
+                .filter(|command| command.seq > after),
+        ),
+        None => Box::new(state.commands_after(after)),
     };
-    records.sort_unstable_by_key(|command| command.seq);
+    let records = |_: Keys<'_>| records.filter(matches_query);
     let key = |command: &&Arc<record::Command>| format!("{:020}.{:010}", command.seq.0.0, command.seq.1);
-    let records = |keys: Keys<'_>| {
-        let before = records.partition_point(|command| !contains(keys, &key(command)));
-        records.into_iter().skip(before)
-    };
     let (records, total, next_cursor) = page.take_large(None, records, key, |command| command.text_bytes());
     Ok(snapshot.json(&Listed {
         commands: records,
         total,
         next_cursor,
     }))
+}
+
+fn parse_seq(key: &str) -> Option<(Revision, u32)> {
+    let (revision, number) = key.split_once('.')?;
+    Some((revision.parse().ok()?, number.parse().ok()?))
 }
 
 /// An [`api::CommandList`] that converts one command at a time, because parsed JSON can take 30 times the memory of its text.

@@ -4,7 +4,7 @@
 //! Only installing a change set changes the state of a node.
 
 use std::fmt::Display;
-use std::ops::Deref;
+use std::ops::{Bound, Deref};
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
@@ -216,6 +216,15 @@ impl State {
     /// Returns the number of open commands of an agent.
     pub fn queued(&self, agent: &AgentId) -> usize {
         self.index.queue.get(agent).map_or(0, OrdMap::len)
+    }
+
+    /// Returns the commands whose `seq` is above this one, in the order of their creation.
+    pub fn commands_after(&self, seq: (Revision, u32)) -> impl Iterator<Item = &Arc<Command>> {
+        let later = self
+            .index
+            .by_position
+            .range((Bound::Excluded(seq), Bound::Unbounded));
+        later.map(|(_, command)| command)
     }
 
     /// Returns the commands of all sessions that have had this name, in queue order, including ended ones.

@@ -90,6 +90,14 @@ pub fn contains(keys: Keys<'_>, key: &str) -> bool {
 }
 
 impl Page {
+    /// Returns the last key of the previous page, for a list whose index has no text as its key.
+    pub fn after<T>(&self, parse: impl FnOnce(&str) -> Option<T>) -> Result<Option<T>> {
+        let after = self.after.as_ref();
+        after
+            .map(|after| parse(&after.key).ok_or_else(invalid_cursor))
+            .transpose()
+    }
+
     /// Validates the paging parameters. `list` is the name of the list, such as `sessions`.
     pub fn new(list: &'static str, limit: Option<usize>, cursor: Option<&str>) -> Result<Self> {
         let limit = limit.unwrap_or(DEFAULT_LIMIT);
@@ -178,7 +186,11 @@ fn decode(list: &str, cursor: &str) -> Result<Cursor> {
             key: key.to_owned(),
         })
     };
-    decoded().ok_or_else(|| ApiError::field("cursor", "must be a `nextCursor` of this list"))
+    decoded().ok_or_else(invalid_cursor)
+}
+
+fn invalid_cursor() -> ApiError {
+    ApiError::field("cursor", "must be a `nextCursor` of this list")
 }
 
 #[cfg(test)]

@@ -10,6 +10,8 @@ mod discarded;
 pub(crate) mod load;
 mod texts;
 
+use std::sync::Arc;
+
 use arcstr::ArcStr;
 use imbl::{OrdMap, OrdSet};
 
@@ -81,6 +83,8 @@ pub(crate) struct Indexes {
     pub(crate) queue: OrdMap<AgentId, OrdMap<QueuePosition, CommandId>>,
     /// Open commands by line and position. One map for all lines, because a map of its own takes 600 bytes.
     lines: OrdMap<(Line, QueuePosition), CommandId>,
+    /// All commands by position, which is the order of their creation. It has the records, so that a filter needs no lookups.
+    pub(crate) by_position: OrdMap<QueuePosition, Arc<Command>>,
     /// All commands by session and position.
     pub(crate) by_session: OrdMap<(SessionName, QueuePosition), CommandId>,
     /// Commands with custom actions by their sender, including ended ones.
@@ -327,7 +331,7 @@ impl Indexes {
         change_in_set(&mut self.by_load, old, new);
     }
 
-    pub(super) fn change_command(&mut self, old: Option<&Command>, new: Option<&Command>) {
+    pub(super) fn change_command(&mut self, old: Option<&Command>, new: Option<&Arc<Command>>) {
         if let Some(old) = old {
             self.remove_command(old);
         }
@@ -336,8 +340,9 @@ impl Indexes {
         }
     }
 
-    fn add_command(&mut self, command: &Command) {
+    fn add_command(&mut self, command: &Arc<Command>) {
         let id = &command.id;
+        self.by_position.insert(command.seq, command.clone());
         if let Some(session) = &command.session {
             self.by_session.insert((session.clone(), command.seq), id.clone());
         }
@@ -397,6 +402,7 @@ impl Indexes {
 
     fn remove_command(&mut self, command: &Command) {
         let id = &command.id;
+        self.by_position.remove(&command.seq);
         if let Some(session) = &command.session {
             self.by_session.remove(&(session.clone(), command.seq));
         }

@@ -319,9 +319,8 @@ impl StateBuilder {
                 state.last_home = header.last_home;
             }
             Item::Record(AnyRecord::Command(mut r)) => {
-                let command = Arc::make_mut(&mut r);
                 self.commands
-                    .add(command, state.tables.sessions().keys(), &mut state.index);
+                    .add(&mut r, state.tables.sessions().keys(), &mut state.index);
                 Command::table_mut(&mut state.tables).insert(r.id.clone(), r);
             }
             Item::Record(record) => state.tables.insert_any(record, &mut state.index),

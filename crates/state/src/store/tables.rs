@@ -3,6 +3,7 @@
 //! Snapshots, change sets, events, results and time corrections follow from these lists. Their positions are stored, so lines
 //! are only appended. A new line begins with an attribute that names its [level](regent_types::level).
 
+use std::borrow::Borrow;
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -163,8 +164,9 @@ macro_rules! tables {
                 }
 
                 $(
-                    fn index(indexes: &mut Indexes, old: Option<&Self>, new: Option<&Self>) {
-                        $index(indexes, old, new);
+                    fn index(indexes: &mut Indexes, old: Option<&Self>, new: Option<&Arc<Self>>) {
+                        // An index takes the record or its `Arc`.
+                        $index(indexes, old, new.map(Borrow::borrow));
                     }
                 )?
             }
@@ -393,7 +395,7 @@ pub(crate) trait Writable: Stored {
     fn any_key(key: Self::Key) -> AnyKey;
 
     /// Updates the indexes for a record that was created, changed or deleted.
-    fn index(_: &mut Indexes, _old: Option<&Self>, _new: Option<&Self>) {}
+    fn index(_: &mut Indexes, _old: Option<&Self>, _new: Option<&Arc<Self>>) {}
 }
 
 impl Tables {

@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_types)] // the hash map is never iterated
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use regent_types::{CommandId, SessionName};
 
@@ -19,6 +20,7 @@ pub(super) struct CommandIndexBuilder {
     ranks: HashMap<SessionName, usize>,
     /// Entries with the rank of their session.
     by_session: Vec<(usize, (SessionName, QueuePosition), CommandId)>,
+    by_position: Vec<(QueuePosition, Arc<Command>)>,
     ended: Vec<(Timestamp, CommandId)>,
 }
 
@@ -26,13 +28,14 @@ impl CommandIndexBuilder {
     /// Adds a command, and makes it share the name of its session in memory. `sessions` is only read for the first command.
     pub(super) fn add<'a>(
         &mut self,
-        command: &mut Command,
+        record: &mut Arc<Command>,
         sessions: impl Iterator<Item = &'a SessionName>,
         index: &mut Indexes,
     ) {
         if self.ranks.is_empty() {
             self.ranks = sessions.cloned().zip(0..).collect();
         }
+        let command = Arc::make_mut(record);
         if let Some(name) = &mut command.session {
             let mut rank = usize::MAX;
             if let Some((same, found)) = self.ranks.get_key_value(name) {
@@ -47,15 +50,18 @@ impl CommandIndexBuilder {
             Some(at) => self.ended.push((at, command.id.clone())),
             None => index.add_open_command(command),
         }
+        self.by_position.push((record.seq, record.clone()));
     }
 
     /// Inserts the collected entries. Their order affects only the speed.
     pub(super) fn finish(mut self, index: &mut Indexes) {
         self.by_session.sort_unstable_by_key(|(rank, ..)| *rank);
+        self.by_position.sort_unstable_by_key(|(position, _)| *position);
         self.ended.sort_unstable_by_key(|(at, _)| *at);
         index
             .by_session
             .extend(self.by_session.into_iter().map(|(_, key, id)| (key, id)));
+        index.by_position.extend(self.by_position);
         index.ended_commands.extend(self.ended);
     }
 }
