@@ -14,7 +14,7 @@ use axum::extract;
 use axum::http::HeaderMap;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
-use futures::stream;
+use futures::{StreamExt as _, stream};
 use regent_node::api::error::{ApiError, Result};
 use regent_node::api::openapi::EventProblems;
 use regent_node::api::query::{Consistency, Name, Query, Read};
@@ -31,8 +31,10 @@ use tokio::sync::mpsc;
 use utoipa::IntoParams;
 
 static STREAMS: StreamLimiter = StreamLimiter::new("event streams");
-/// Events per batch, and events buffered for a slow client.
+/// Maximum number of events per batch. A slow client holds two batches: the one that it reads, and the next.
 const BATCH: usize = 64;
+/// Size at which a batch ends.
+const BATCH_BYTES: usize = 64 * 1024;
 /// Timeout after which a stalled client is disconnected.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval of comments that keep proxies from closing an idle stream.
@@ -135,7 +137,7 @@ async fn stream_after(
     let permit = STREAMS.open(request.caller())?;
     let snapshot = request.view(read).await?;
     selection.check(&snapshot.caller, snapshot.state())?;
-    let (sender, receiver) = mpsc::channel(BATCH);
+    let (sender, receiver) = mpsc::channel(1);
     let position = match after {
         None if from_oldest => EventId::default(),
         None => {
@@ -144,7 +146,7 @@ async fn stream_after(
                 let initial = view::lease_state(now, name, snapshot.state());
                 let data = serde_json::to_string(&initial).unwrap_or_default();
                 // The channel is empty, so this cannot fail.
-                let _ = sender.try_send(Ok(Event::default().id(initial.id).data(data)));
+                let _ = sender.try_send(vec![Event::default().id(initial.id).data(data)]);
             }
             now
         }
@@ -177,10 +179,10 @@ async fn stream_after(
         _permit: permit,
     };
     tokio::spawn(contain(watcher.run()));
-    let events = stream::unfold(receiver, |mut receiver| async move {
+    let batches = stream::unfold(receiver, |mut receiver| async move {
         Some((receiver.recv().await?, receiver))
     });
-    let mut response = Sse::new(events)
+    let mut response = Sse::new(batches.flat_map(stream::iter).map(Ok::<_, !>))
         .keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL))
         .into_response();
     response::stream(&mut response, revision);
@@ -248,7 +250,7 @@ struct Watcher {
     position: EventId,
     /// Events up to this one may be missing, because the client asked for all that are still stored.
     gaps_until: EventId,
-    sender: mpsc::Sender<Result<Event, !>>,
+    sender: mpsc::Sender<Vec<Event>>,
     _permit: Permit<'static>,
 }
 
@@ -273,23 +275,25 @@ impl Watcher {
 
     async fn feed(&mut self) {
         let mut applied = self.api.node().applied();
+        let sender = self.sender.clone();
         loop {
+            // Waits before it encodes the next batch.
+            let room = match tokio::time::timeout(CLIENT_TIMEOUT, sender.reserve()).await {
+                Ok(Ok(room)) => room,
+                Ok(Err(_closed)) => return,
+                Err(_elapsed) => {
+                    metrics::counter!("regent_event_streams_slow_total").increment(1);
+                    tracing::debug!(caller = %self.caller.principal, "event stream client is too slow; disconnecting it");
+                    return;
+                }
+            };
             applied.borrow_and_update();
             if self.api.node().out_of_service().is_some() {
                 return; // the client can resume on another node
             }
             match self.batch() {
-                Batch::Events(events) => {
-                    for event in events {
-                        if self.sender.send_timeout(Ok(event), CLIENT_TIMEOUT).await.is_err() {
-                            if !self.sender.is_closed() {
-                                metrics::counter!("regent_event_streams_slow_total").increment(1);
-                                tracing::debug!(caller = %self.caller.principal, "event stream client is too slow; disconnecting it");
-                            }
-                            return;
-                        }
-                    }
-                }
+                Batch::Events(events) if events.is_empty() => {}
+                Batch::Events(events) => room.send(events),
                 Batch::Waiting => tokio::select! {
                     changed = applied.changed() => if changed.is_err() { return },
                     () = tokio::time::sleep(TOKEN_CHECK_INTERVAL) => if self.clients.is_cut_off() { return },
@@ -301,7 +305,7 @@ impl Watcher {
                     let last = Event::default()
                         .event("gone")
                         .data("events were pruned before this client read them; read the records again");
-                    let _ = self.sender.send_timeout(Ok(last), CLIENT_TIMEOUT).await;
+                    room.send(vec![last]);
                     return;
                 }
                 Batch::Unauthorized => return,
@@ -326,13 +330,18 @@ impl Watcher {
         }
         let mut seen = false;
         let mut events = Vec::new();
+        let mut bytes = 0;
         for (id, event) in view.state.events().from(self.position.next()).take(BATCH) {
             seen = true;
             self.position = *id;
             if self.wants(id.0, event, &view.state) {
                 let shown = view::event(*id, event, &view.state);
                 let data = serde_json::to_string(&shown).unwrap_or_default();
+                bytes += data.len();
                 events.push(Event::default().id(shown.id).data(data));
+            }
+            if bytes >= BATCH_BYTES {
+                break;
             }
         }
         if seen {

@@ -108,6 +108,20 @@ async fn event_stream_resumes_after_the_last_id() {
 
 /// An event contained the current number of the agent's sessions, which differed between nodes.
 #[tokio::test]
+async fn batches_that_end_at_their_size_skip_no_event() {
+    let node = Node::start().await;
+    register(&node, "away").await;
+    for n in 0..10 {
+        let body = json!({ "action": "ping", "payload": { "n": n, "text": "x".repeat(30_000) } });
+        node.post("/api/v1/agents/away/commands", body).await.is(202);
+    }
+    let mut watch = Watch::open(node.request(Method::GET, "/api/v1/events?after=oldest&kinds=command")).await;
+    for n in 0..10 {
+        assert_eq!(watch.next().await.1["record"]["payload"]["n"], n);
+    }
+}
+
+#[tokio::test]
 async fn event_does_not_change_after_it_was_written() {
     let node = Node::start().await;
     let watch = async || {
