@@ -23,6 +23,7 @@ from pathlib import Path
 from dev_cluster import TIMEOUT, DevCluster, until
 
 # Seconds, as in Regent's agent.
+OPEN_TIMEOUT = 3
 WELCOME_TIMEOUT = 10
 INITIAL_BACKOFF = 0.5
 MAX_BACKOFF = 10
@@ -76,8 +77,7 @@ class Connection:
             if first & 0xF == TEXT:
                 return json.loads(content)
 
-    async def join(self, agent: str) -> float:
-        """Connects as an agent, and returns the interval of its heartbeats."""
+    async def upgrade(self, agent: str) -> None:
         headers = (
             f"X-Agent-API-Key: {self.token}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
             "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n"
@@ -85,6 +85,9 @@ class Connection:
         status, _ = await self.request(f"GET /api/v1/agents/connect?agent_id={agent}&protocol=3", headers)
         if status != 101:
             raise ConnectionError(f"the node answered {status}")
+
+    async def join(self, agent: str) -> float:
+        """Returns the interval of the agent's heartbeats."""
         self.send_frame("hello", {"protocol": 3, "runtimeId": agent, "sessions": [], "leases": []})
         while (frame := await self.next_frame())["type"] != "welcome":
             pass
@@ -100,9 +103,11 @@ async def run_agent(cluster: DevCluster, agent: str, online: dict[str, Connectio
     backoff = INITIAL_BACKOFF
     while True:
         with contextlib.suppress(OSError, EOFError), contextlib.ExitStack() as stack:
-            async with asyncio.timeout(WELCOME_TIMEOUT):
+            async with asyncio.timeout(OPEN_TIMEOUT):
                 connection = await Connection.open(cluster)
                 stack.callback(connection.writer.close)
+                await connection.upgrade(agent)
+            async with asyncio.timeout(WELCOME_TIMEOUT):
                 interval = await connection.join(agent)
             backoff = INITIAL_BACKOFF
             online[agent] = connection
@@ -186,7 +191,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--regent", required=True, help="path of the program")
     parser.add_argument("--agents", type=int, default=10_000, help="0 skips them")
-    parser.add_argument("--writers", type=int, default=15_000, help="0 skips them")
+    parser.add_argument("--writers", type=int, default=19_000, help="0 skips them")
     arguments = parser.parse_args()
     _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))

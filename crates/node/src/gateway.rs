@@ -1,5 +1,6 @@
 //! Accepts agent connections over WebSocket, on any node.
 //!
+//! - `admission` limits how many agents join at the same time.
 //! - `connection` makes the decisions of one connection without I/O; `socket` executes them.
 //! - `report_queues` keeps an agent's reports in order.
 //! - `quorum_watch` disconnects agents when this node loses its quorum.
@@ -7,6 +8,7 @@
 //! - `duplicate_agents` rejects a second process with the same agent id.
 //! - `streamspace` translates the protocol of StreamSpace v2 agents.
 
+pub mod admission;
 pub mod connection;
 pub(crate) mod duplicate_agents;
 #[cfg(feature = "testing")]
@@ -35,6 +37,7 @@ use serde::Deserialize;
 use tracing::Instrument as _;
 use tracing::field::Empty;
 
+use self::admission::Admission;
 use self::connection::ConnectionParams;
 use crate::agents::connection_key::ConnectionKeys;
 use crate::agents::registry::ConnectionRegistry;
@@ -53,6 +56,7 @@ const READ_BUFFER: usize = 4 << 10;
 /// The parts of a node that the connections of agents use.
 pub struct Gateway {
     pub api: Api,
+    pub admission: Admission,
     pub readiness: Arc<Readiness>,
     pub registry: ConnectionRegistry,
     pub keepalives: KeepaliveBatcher,
@@ -78,7 +82,8 @@ pub struct ConnectQuery {
 /// Connect an agent
 ///
 /// Upgrades the request to a WebSocket; docs/reference/agent-protocol.md describes the frames. Requires the agent's own token, or
-/// an admin's. Answers 429 when this node, or this agent on this node, has too many connections: connect to another node.
+/// an admin's. Answers 429 when this node, or this agent on this node, has too many connections, or too many agents connect
+/// at once: connect to another node.
 #[utoipa::path(get, path = "/api/v1/agents/connect", tag = "agents", operation_id = "connectAgent",
     security(("token" = []), ("agent" = [])),
     params(("agent_id" = String, Query, description = "Agent id"),
@@ -123,6 +128,7 @@ pub async fn connect(
             "this node is stopping; connect to another node",
         ));
     }
+    let place = gateway.admission.enter().await?;
     let Some((guard, stream_requests)) = gateway.registry.register(&agent) else {
         let detail =
             "this node, or this agent on this node, has too many connections; connect to another node";
@@ -153,7 +159,8 @@ pub async fn connect(
         .on_upgrade(async move |socket| {
             // An agent that causes a panic reconnects to another node. It must not stop one node after another.
             let _ =
-                contain(socket::run(gateway, socket, params, guard, stream_requests).instrument(span)).await;
+                contain(socket::run(gateway, socket, params, guard, stream_requests, place).instrument(span))
+                    .await;
         });
     Ok(response.into_response())
 }

@@ -13,6 +13,7 @@ use regent_node::api::Api;
 use regent_node::browser_access::BrowserEndpoint;
 use regent_node::cluster::ClusterHandle;
 use regent_node::dispatcher;
+use regent_node::gateway::admission::Admission;
 use regent_node::gateway::{self, Gateway};
 use regent_node::leader::client::LeaderClient;
 use regent_node::leader::peer_service::RequestHandler;
@@ -155,6 +156,7 @@ impl Server {
         );
         let gateway = Arc::new(Gateway {
             api: api.clone(),
+            admission: Admission::default(),
             readiness: readiness.clone(),
             registry: registry.clone(),
             keepalives: KeepaliveBatcher::spawn(leader.clone(), stop.clone()),

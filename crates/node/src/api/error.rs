@@ -89,7 +89,7 @@ impl ApiError {
     }
 
     /// Creates a 429 error after which clients repeat the request.
-    fn overloaded(detail: String) -> Self {
+    pub(crate) fn overloaded(detail: impl Into<String>) -> Self {
         let problem =
             Problem::new(Code::Busy, detail).with(Problem::RETRY_AFTER_MS, RETRY_AFTER_BUSY * 1_000);
         Self::from(problem).retry_after(RETRY_AFTER_BUSY)

@@ -21,14 +21,14 @@ use regent_types::lease::MAX_TTL_MS;
 use regent_types::{
     AgentId, CandidateId, CommandId, Epoch, FencingToken, LeaseName, ReplicaName, Revision, TokenId,
 };
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 use tracing::Span;
 use tracing::field::display;
 
 use super::connection::{Connection, ConnectionParams, Effect, JoinResult};
 use super::report_queues::ReportSubject;
-use super::{Gateway, duplicate_agents};
+use super::{Gateway, admission, duplicate_agents};
 use crate::agents::registry::{ConnectionGuard, ProbeResult, StreamRequests, WakeReason};
 use crate::cluster::wall_now;
 use crate::leases::keepalive::KeepaliveError;
@@ -75,6 +75,7 @@ pub(super) async fn run(
     params: ConnectionParams,
     guard: ConnectionGuard,
     stream_requests: StreamRequests,
+    place: OwnedSemaphorePermit,
 ) {
     let (sink, mut stream) = socket.split();
     let (queue, queued) = mpsc::channel(SEND_QUEUE);
@@ -88,6 +89,7 @@ pub(super) async fn run(
         waiters: BTreeMap::new(),
         releases: Arc::new(Semaphore::new(MAX_RELEASES)),
         joining: false,
+        place: Some(place),
         close_reason: None,
     };
     driver.serve(&mut stream, &guard).await;
@@ -159,6 +161,8 @@ struct ConnectionDriver {
     releases: Arc<Semaphore>,
     /// A join is in flight.
     joining: bool,
+    /// Its place in the [admission](super::admission), until the first join has ended.
+    place: Option<OwnedSemaphorePermit>,
     /// Reason why this node closed the connection.
     close_reason: Option<String>,
 }
@@ -166,6 +170,7 @@ struct ConnectionDriver {
 impl ConnectionDriver {
     async fn serve(&mut self, stream: &mut SplitStream<WebSocket>, guard: &ConnectionGuard) {
         let node = self.gateway.api.node().clone();
+        let silent_at = Instant::now() + admission::MAX_SILENCE;
         while self.run_effects(guard) {
             let timer = self
                 .connection
@@ -213,6 +218,7 @@ impl ConnectionDriver {
                         return;
                     }
                 },
+                () = sleep_until(Some(silent_at)), if self.place.is_some() && !self.joining => self.place = None,
                 () = sleep_until(timer) => {
                     self.connection.on_timer(boot_ms(), wall_now());
                     self.refresh();
@@ -446,6 +452,7 @@ impl ConnectionDriver {
                     let deadline = Instant::now() + JOIN_TIMEOUT;
                     let _ = node.wait_for(Revision(epoch.0), deadline).await;
                 }
+                self.place = None;
                 self.connection
                     .on_join_result(joined, now, wall, &node.view().state);
             }
