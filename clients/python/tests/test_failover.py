@@ -130,13 +130,14 @@ async def test_new_states_fields_and_codes_are_tolerated(newer_cluster: str) -> 
 
 async def test_overloaded_cluster_is_asked_again_after_its_delay() -> None:
     busy = {"code": "busy", "status": 429}
-    answers = [{**busy, "retryAfterMs": 300}, {"status": 200}, {"code": "outcome_unknown", "status": 504}, busy]
+    answers = [(429, {**busy, "retryAfterMs": 300}), (200, {}), (504, {"code": "outcome_unknown", "status": 504})]
+    answers.append((429, busy))
     times = []
 
     async def answer(_: web.Request) -> web.Response:
         times.append(time.monotonic())
-        body = answers.pop(0)
-        return web.json_response(body, status=int(str(body["status"])))
+        status, body = answers.pop(0)
+        return web.json_response(body, status=status)
 
     application = web.Application()
     application.router.add_route("*", "/{path:.*}", answer)
