@@ -173,7 +173,7 @@ async fn start<Q: Queue>(
 
 /// Sends one command after the other, and reports the time of each result.
 async fn keep_sending(mut sender: impl Client, results: mpsc::UnboundedSender<Instant>) {
-    for number in 0.. {
+    for number in 0..u64::MAX {
         if let Ok(Ok(_)) = timeout(SEND_TIMEOUT, sender.request(number)).await {
             let _ = results.send(Instant::now());
         } else {

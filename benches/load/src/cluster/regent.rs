@@ -283,7 +283,7 @@ pub(crate) async fn call(
     path: &str,
     body: Option<Value>,
 ) -> anyhow::Result<Value> {
-    let body = body.map(|body| body.to_string()).unwrap_or_default();
+    let body = body.map_or_default(|body| body.to_string());
     let answer = connection.request(method, path, body.as_bytes()).await?;
     answer.json().with_context(|| format!("{method} {path}"))
 }
