@@ -108,6 +108,11 @@ bench-overload:
     cargo build --release --locked
     benches/overload.py --regent target/release/regent
 
+# Fill the budget with the largest records, and measure the memory of the nodes in lists, restarts and overload.
+bench-budget:
+    cargo build --release --locked
+    benches/budget.py --regent target/release/regent
+
 # Measure the longest wait of a write while an agent with 5,000 sessions and aged homes is lost.
 bench-lost-agent:
     cargo build --release --locked -p regent -p regent-states

@@ -38,9 +38,9 @@ class DevCluster:
             finally:
                 dev.terminate()
 
-    def request(self, method, path, body=None, **headers):
+    def request(self, method, path, body=None, token=None, **headers):
         connection = http.client.HTTPConnection(self.file["nodes"][0]["http"].removeprefix("http://"), timeout=TIMEOUT)
-        headers |= {"Authorization": f"Bearer {self.file['admin_token']}", "Content-Type": "application/json"}
+        headers |= {"Authorization": f"Bearer {token or self.file['admin_token']}", "Content-Type": "application/json"}
         connection.request(method, path, body and json.dumps(body), headers)
         return connection.getresponse()
 
@@ -48,7 +48,7 @@ class DevCluster:
         response = self.request(method, f"/api/v1/{path}", body)
         text = response.read()
         assert response.status < 300, text
-        return json.loads(text)
+        return json.loads(text or b"null")
 
     def start_agent(self, name, group, host_timeout, isolation="sandbox"):
         """Starts an agent that accepts the sessions of a group, and returns its process."""

@@ -18,6 +18,7 @@ import subprocess
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Iterator
 from pathlib import Path
 
 from dev_cluster import TIMEOUT, DevCluster, until
@@ -131,9 +132,14 @@ def revision(cluster: DevCluster) -> int:
     return int(cluster.request("GET", "/api/v1/users/admin").headers["X-Regent-Index"])
 
 
-async def reconnect(cluster: DevCluster, count: int) -> None:
+async def register_all(cluster: DevCluster, count: int) -> list[str]:
     agents = [f"agent-{number}" for number in range(count)]
     await asyncio.gather(*(register(cluster, agents[first::64]) for first in range(64)))
+    return agents
+
+
+async def reconnect(cluster: DevCluster, agents: list[str]) -> None:
+    count = len(agents)
     online: dict[str, Connection] = {}
     tasks = [asyncio.create_task(run_agent(cluster, agent, online)) for agent in agents]
     for name in ("connect", "reconnect"):
@@ -174,14 +180,14 @@ async def write(cluster: DevCluster, writers: int) -> None:
             task.cancel()
 
 
-def overload(regent: str, cluster: DevCluster, writers: int) -> None:
+@contextlib.contextmanager
+def held_lease(regent: str, cluster: DevCluster) -> Iterator[None]:
     urls = ",".join(node["http"] for node in cluster.file["nodes"])
     variables = os.environ | {"REGENT_URL": urls, "REGENT_TOKEN": cluster.file["admin_token"]}
     with subprocess.Popen([regent, "lease", "hold", "job", "--", "sleep", "1h"], env=variables) as holder:
         try:
             until(lambda: cluster.request("GET", "/api/v1/leases/job").status == 200, 0.05)
-            for count in (MODEST_WRITERS, writers):
-                asyncio.run(write(cluster, count))
+            yield
             print("the lease was", "kept" if holder.poll() is None else "lost")
         finally:
             holder.terminate()
@@ -198,10 +204,12 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as temporary:
         if arguments.agents:
             with DevCluster.start(arguments.regent, Path(temporary) / "agents") as cluster:
-                asyncio.run(reconnect(cluster, arguments.agents))
+                asyncio.run(reconnect(cluster, asyncio.run(register_all(cluster, arguments.agents))))
         if arguments.writers:
             with DevCluster.start(arguments.regent, Path(temporary) / "writers") as cluster:
-                overload(arguments.regent, cluster, arguments.writers)
+                with held_lease(arguments.regent, cluster):
+                    for count in (MODEST_WRITERS, arguments.writers):
+                        asyncio.run(write(cluster, count))
 
 
 if __name__ == "__main__":

@@ -57,8 +57,8 @@ async fn bad_handler_fails_only_its_command() {
     for (action, error) in [
         ("fail", "the printer is on fire"),
         ("panic", "the handler panicked: out of cheese"),
-        ("large", "the result has 2000002 bytes"),
-        ("deep", "more than 100 levels"),
+        ("large", "has completed, but the result has 2000002 bytes"),
+        ("deep", "has completed, but the result has more than 100 levels"),
         ("other", "no action other; it has: deep, echo, fail, large, panic"),
     ] {
         let (code, _, printed) = dev.cli(&["command", "send", "own", action, "--wait"]);

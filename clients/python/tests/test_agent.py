@@ -58,8 +58,6 @@ async def test_bad_handler_fails_only_its_command(cluster: Cluster) -> None:
         "ZeroDivisionError: division by zero": lambda: 1 / 0,
         "SystemExit: 3": lambda: sys.exit(3),
         "StopIteration": lambda: next(iter([])),
-        "the result has 2000002 bytes": lambda: "x" * 2_000_000,
-        "more than 100 levels": lambda: nested(200),
         "not JSON serializable": lambda: {1, 2},
         "not JSON compliant": lambda: float("nan"),
         "surrogates not allowed": lambda: "\ud800",
@@ -68,11 +66,15 @@ async def test_bad_handler_fails_only_its_command(cluster: Cluster) -> None:
         "GeneratorExit": lambda: throw(GeneratorExit()),
         "Speechless": lambda: throw(Speechless()),
     }
+    too_large: dict[str, Callable[[], object]] = {
+        "the result has 2000002 bytes": lambda: "x" * 2_000_000,
+        "more than 100 levels": lambda: nested(200),
+    }
     agent, threads = Client(cluster.urls, cluster.agent_token("clumsy")).agent("clumsy", ttl=60), set()
 
     @agent.on("fail")
     def fail(command: Command) -> object:
-        return failures[command.payload]()
+        return (failures | too_large)[command.payload]()
 
     @agent.on("echo")
     def echo(command: Command) -> object:
@@ -87,6 +89,10 @@ async def test_bad_handler_fails_only_its_command(cluster: Cluster) -> None:
         for message in failures:
             with pytest.raises(errors.ActionFailed, match=message):
                 await commands.send("clumsy", "fail", message)
+        for message in too_large:
+            with pytest.raises(errors.ResultRemoved, match=f"has completed, but .*{message}"):
+                await commands.send("clumsy", "fail", message)
+        assert (await commands.send("clumsy", "echo", "x" * 500_000))[4] == "x" * 500_000
         with pytest.raises(errors.ActionFailed, match="no action other; it has: echo, fail"):
             await commands.send("clumsy", "other")
         assert (await commands.send("clumsy", "echo", nested(99)))[2:] == [token, True, nested(99)]

@@ -4,13 +4,30 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 #[cfg(doc)]
 use regent_types::Code;
-use regent_types::cluster::{Cluster, RecoveryKey, Transfer, Version};
-use regent_types::{NodeId, Revision, StoreId};
+use regent_types::cluster::{Budget, Cluster, RecoveryKey, SetBudget, Transfer, Version};
+use regent_types::{Memory, NodeId, Revision, StoreId};
 
 use crate::request::{ApiRequest, RetryPolicy};
 use crate::{Client, Error};
 
 impl Client {
+    /// Returns the budget for the memory of all records, and its use.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than operators and admins.
+    pub async fn budget(&self) -> Result<Budget, Error> {
+        self.fetch(ApiRequest::get(["cluster", "budget"])).await
+    }
+
+    /// Sets that budget.
+    ///
+    /// # Errors
+    /// [`Code::Forbidden`] for callers other than admins; [`Code::InvalidRequest`] below 16 MiB.
+    pub async fn set_budget(&self, budget: Memory) -> Result<(), Error> {
+        let request = ApiRequest::put(["cluster", "budget"]).body(&SetBudget { budget });
+        self.send(request).await.map(drop)
+    }
+
     /// Returns the members and the leader as seen by the node that answers.
     ///
     /// ```no_run

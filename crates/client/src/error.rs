@@ -62,8 +62,12 @@ pub enum Error {
         .0.error.as_deref().unwrap_or("the agent did not acknowledge it in time")
     )]
     CommandFailed(Box<Command>),
-    /// A command has completed, but the cluster no longer has its result.
-    #[error("command {} has completed, but its result was removed to free memory", .0.command_id)]
+    /// A command has completed, but the cluster does not have its result.
+    #[error(
+        "command {} has completed, but {}",
+        .0.command_id,
+        .0.error.as_deref().unwrap_or("its result was removed to free memory")
+    )]
     ResultRemoved(Box<Command>),
     /// The connection to a program in a session broke, or its agent failed. The program may have run.
     #[error("{0}")]

@@ -13,7 +13,7 @@ impl Client {
     /// Creates a secret, or replaces its value. Sessions get the new value at their next start.
     ///
     /// # Errors
-    /// [`Code::InvalidRequest`] for a value that is empty, binary or above 8 KiB; [`Code::QuotaExceeded`]; [`Code::Forbidden`];
+    /// [`Code::InvalidRequest`] for a value that is empty, binary or above 64 KiB; [`Code::QuotaExceeded`]; [`Code::Forbidden`];
     /// [`Code::WrongState`] until all nodes run a version with secrets.
     pub async fn set_secret(
         &self,

@@ -1,5 +1,6 @@
 //! Parts of the API that all handlers share: errors, responses, queries, bodies, paging and validation.
 
+pub mod allowance;
 pub mod body;
 pub mod error;
 mod handle;

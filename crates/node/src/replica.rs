@@ -76,6 +76,10 @@ impl regent_raft::State for Replica {
         self.0.record_count()
     }
 
+    fn snapshot_cost(&self) -> u64 {
+        self.0.snapshot_cost()
+    }
+
     fn log_time(&self) -> u64 {
         self.0.log_time()
     }

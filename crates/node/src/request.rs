@@ -141,12 +141,12 @@ impl ReadView {
 
     /// Answers 200 with a body that describes this state.
     pub fn json<T: Serialize>(&self, body: &T) -> Response {
-        response::json(StatusCode::OK, self.revision(), body)
+        response::read(&self.caller.principal, self.revision(), body)
     }
 
     /// Answers 200 with one record of this state, whose last change was at `changed`.
     pub fn record<T: Serialize>(&self, changed: Revision, body: &T) -> Response {
-        response::record(StatusCode::OK, self.revision(), changed, body)
+        response::with_tag(self.json(body), changed)
     }
 }
 
@@ -204,6 +204,11 @@ impl WriteRequest {
         body::parse(&self.headers, &self.body)
     }
 
+    /// See [`body::parse_except`].
+    pub fn json_except<T: Serialize + DeserializeOwned>(&self, field: &str) -> Result<(T, &str)> {
+        body::parse_except(&self.headers, &self.body, field)
+    }
+
     /// Parses the optional body. Returns the default if it is empty.
     pub fn json_or_default<T: Serialize + DeserializeOwned + Default>(&self) -> Result<T> {
         body::parse_optional(&self.headers, &self.body)
@@ -222,6 +227,16 @@ impl WriteRequest {
             Err(rejected) => rejected,
         };
         Err(ApiError::from(rejection).at(revision))
+    }
+
+    /// Proposes an operation that may take several turns, until it has finished.
+    pub async fn propose_to_its_end(&self, operation: Operation) -> Result<Committed> {
+        loop {
+            let done = self.propose(operation.clone()).await?;
+            if done.outcome != Outcome::Unfinished {
+                return Ok(done);
+            }
+        }
     }
 
     /// Records a request in the log before it is executed, for operations that do not write an event

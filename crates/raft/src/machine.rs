@@ -352,7 +352,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let requested = self.published.0.snapshot_requested.swap(false, Relaxed);
         let newest = self.snapshots.newest();
         let behind = index_of(self.applied) - newest.map_or(0, |(meta, _)| index_of(meta.last_log_id));
-        let wanted = force || requested || is_due(&*self.state, behind);
+        let wanted = force || (!self.snapshots.is_pausing() && (requested || is_due(&*self.state, behind)));
         if wanted {
             Some(self.get_snapshot_builder().await)
         } else {
@@ -421,16 +421,13 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotWriter {
         let meta = self.meta.clone();
         let snapshots = self.snapshots.clone();
         let started = std::time::Instant::now();
-        let snapshot = self
+        let (meta, snapshot) = self
             .offload
-            .run(move || snapshots.write(&*state, &meta))
+            .run(move || snapshots.write_if_it_fits(&*state, meta))
             .await??;
-        debug!(last = ?self.meta.last_log_id, elapsed = ?started.elapsed(), "wrote snapshot");
+        debug!(last = ?meta.last_log_id, elapsed = ?started.elapsed(), "wrote snapshot");
         metrics::histogram!("regent_raft_snapshot_seconds").record(started.elapsed());
-        Ok(Snapshot {
-            meta: self.meta.clone(),
-            snapshot,
-        })
+        Ok(Snapshot { meta, snapshot })
     }
 }
 

@@ -23,6 +23,7 @@ use crate::membership::identity_store::IdentityStore;
 use crate::peer_handler::PeerService;
 use crate::propose::{Proposals, Proposed};
 use crate::read::Reads;
+use crate::snapshot::SnapshotStore;
 use crate::snapshot::schedule;
 use crate::sockets::Stream;
 use crate::state::Rules;
@@ -48,6 +49,7 @@ pub(crate) struct NodeParts {
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) identity_store: Arc<IdentityStore>,
     pub(crate) service: Arc<dyn PeerService>,
+    pub(crate) snapshots: SnapshotStore,
 }
 
 impl<S: Rules> std::fmt::Debug for Node<S> {
@@ -208,6 +210,11 @@ impl<S: Rules> Node<S> {
     /// Returns the status of the cluster as seen by this node.
     pub fn status(&self) -> ClusterStatus {
         self.parts.monitor.status()
+    }
+
+    /// Describes the problem if the disk of this node has too little room for snapshots.
+    pub fn lack_of_snapshot_room(&self) -> Option<String> {
+        self.parts.snapshots.lack_of_room()
     }
 
     /// Returns the number of proposals in flight from this node's callers. When it reaches the maximum,

@@ -40,6 +40,9 @@ const MAX_OWN: usize = 8_192;
 /// Maximum proposals in flight that other nodes forwarded to this node; further ones fail with `Busy`.
 const MAX_FORWARDED: usize = 16_384;
 
+/// A proposal counts once more against these limits for each this many bytes, so that they allow 32 and 64 MiB.
+const BYTES_PER_PLACE: usize = 4 * 1024;
+
 /// Maximum proposals per call to openraft and per frame.
 const MAX_BATCH: usize = 512;
 
@@ -221,7 +224,7 @@ impl Proposals {
                 let permit = self
                     .own
                     .clone()
-                    .try_acquire_owned()
+                    .try_acquire_many_owned(places(&body))
                     .map_err(|_| ProposeError::Busy)?;
                 let (pending, response) = PendingProposal::new(body.clone(), deadline, permit);
                 if queue.try_send(pending).is_err() {
@@ -269,7 +272,7 @@ impl Proposals {
                 responses.push(Err(ProposeReply::NotLeader));
                 continue;
             }
-            let Ok(permit) = self.forwarded.clone().try_acquire_owned() else {
+            let Ok(permit) = self.forwarded.clone().try_acquire_many_owned(places(&body)) else {
                 responses.push(Err(ProposeReply::Busy));
                 continue;
             };
@@ -292,6 +295,10 @@ impl Proposals {
         }
         replies
     }
+}
+
+fn places(body: &Bytes) -> u32 {
+    u32::try_from(1 + body.len() / BYTES_PER_PLACE).unwrap_or(u32::MAX)
 }
 
 /// Processes both queues until the node stops.

@@ -15,6 +15,7 @@ mod file;
 pub(crate) mod format;
 #[cfg(feature = "testing")]
 pub(crate) mod fuzzing;
+mod room;
 pub(crate) mod schedule;
 mod store;
 
@@ -24,7 +25,7 @@ const RECORDS_PER_ENTRY_UNDER_LOAD: u64 = 4;
 
 /// Returns whether a snapshot is due under load.
 pub(crate) fn is_due(state: &dyn crate::State, entries_since_last: u64) -> bool {
-    entries_since_last >= state.record_count() / RECORDS_PER_ENTRY_UNDER_LOAD
+    entries_since_last >= state.snapshot_cost() / RECORDS_PER_ENTRY_UNDER_LOAD
 }
 
 #[cfg(test)]

@@ -125,6 +125,7 @@ async fn start(
         )),
         identity_store,
         service,
+        snapshots: machine.snapshots(),
         clock,
         context,
     });

@@ -38,8 +38,12 @@ pub trait State: Any + Debug + Send + Sync {
     fn revision(&self) -> Revision;
     /// Returns the feature level at which everything is encoded.
     fn feature_level(&self) -> u32;
-    /// Returns the number of records, which decides how often snapshots and digests are worth their cost.
+    /// Returns the number of records, which decides how often digests are worth their cost.
     fn record_count(&self) -> u64;
+    /// Returns the cost of a snapshot as a number of small records.
+    fn snapshot_cost(&self) -> u64 {
+        self.record_count()
+    }
     /// Returns the log time of the last installed change set, in milliseconds.
     fn log_time(&self) -> u64;
     /// Returns the milliseconds by which cluster time is ahead of log time.

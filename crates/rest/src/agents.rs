@@ -21,13 +21,13 @@ use regent_node::ids;
 use regent_node::request::{Committed, ReadRequest, ReadView, WriteRequest};
 use regent_state::operation::CreateToken;
 use regent_state::record::{self, Scheduling, Subject};
-use regent_state::{Caller, Operation, Permission, Request as Proposal};
+use regent_state::{Caller, Operation, Permission, Record as _, Request as Proposal};
 use regent_types::auth::ApiToken;
+use regent_types::json_text::JsonText;
 use regent_types::{AgentId, Cpu, Memory, Time, agent as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use crate::stored_json;
 use crate::users::{allocated, names};
 
 /// List agents
@@ -44,11 +44,11 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
     let own = |agent: &&Arc<record::Agent>| snapshot.may(Permission::ReadAgent(&agent.id));
     let agents = snapshot.state().agents();
     let records = |keys: Keys<'_>| agents.range::<_, str>(keys).map(|(_, agent)| agent).filter(own);
-    let (records, total, next_cursor) = page.take_large(
+    let (records, total, next_cursor) = page.take(
         None,
         records,
         |agent| agent.id.to_string(),
-        |agent| agent.metadata.len(),
+        |agent| agent.memory(),
     );
     let agents = live_views(&request, &snapshot, &records).await;
     let body = api::AgentList {
@@ -94,9 +94,9 @@ pub(super) async fn get(
     responses((status = 201, description = "The agent was created", body = api::Agent),
         (status = 200, description = "The agent was updated", body = api::Agent), WriteProblems))]
 pub(super) async fn register(_: NoQuery, request: WriteRequest) -> Result<Response> {
-    let body: api::RegisterAgent = request.json()?;
+    let (body, metadata) = request.json_except::<api::RegisterAgent>("metadata")?;
     request.authorize(Permission::RegisterAgent(&body.agent_id))?;
-    let operation = registration::parse(body)?;
+    let operation = registration::parse(body, metadata)?;
     let done = request.propose(Operation::RegisterAgent(operation)).await?;
     agent_reply(&request, &done)
 }
@@ -124,7 +124,7 @@ pub(super) async fn delete(
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request
-        .propose(Operation::DeleteAgent {
+        .propose_to_its_end(Operation::DeleteAgent {
             id,
             force: query.force,
         })
@@ -200,7 +200,7 @@ pub(super) async fn lost(
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request
-        .propose(Operation::DeclareAgentLost { id, powered_off })
+        .propose_to_its_end(Operation::DeclareAgentLost { id, powered_off })
         .await?;
     agent_reply(&request, &done)
 }
@@ -277,11 +277,11 @@ pub(super) async fn token(
 }
 
 /// Converts agents, and adds their heartbeats and disks, which are not replicated. Omits those if their node does not answer.
-async fn live_views(
+async fn live_views<'a>(
     request: &ReadRequest,
     snapshot: &ReadView,
-    records: &[&Arc<record::Agent>],
-) -> Vec<api::Agent> {
+    records: &[&'a Arc<record::Agent>],
+) -> Vec<api::Agent<JsonText<'a>>> {
     let mut agents: Vec<_> = records
         .iter()
         .map(|agent| view_for(&snapshot.caller, agent, snapshot.state()))
@@ -330,7 +330,11 @@ fn agent_reply(request: &WriteRequest, done: &Committed) -> Result<Response> {
 }
 
 /// Converts an agent. Only operators get the progress of a drain, which names homes and their files.
-fn view_for(caller: &AuthenticatedCaller, record: &record::Agent, state: &regent_state::State) -> api::Agent {
+fn view_for<'a>(
+    caller: &AuthenticatedCaller,
+    record: &'a record::Agent,
+    state: &regent_state::State,
+) -> api::Agent<JsonText<'a>> {
     let mut agent = view(record, state);
     if !caller.may(state, Permission::ListHomes(None)) {
         agent.drain = None;
@@ -339,7 +343,7 @@ fn view_for(caller: &AuthenticatedCaller, record: &record::Agent, state: &regent
 }
 
 /// Converts an agent. `state` provides the agent's sessions.
-pub(super) fn view(record: &record::Agent, state: &regent_state::State) -> api::Agent {
+pub(super) fn view<'a>(record: &'a record::Agent, state: &regent_state::State) -> api::Agent<JsonText<'a>> {
     let active = state.active_sessions(&record.id);
     let leading = record.leading();
     let (allowed_users, allowed_groups) = names(record.allowed.as_deref());
@@ -378,7 +382,11 @@ pub(super) fn view(record: &record::Agent, state: &regent_state::State) -> api::
         allowed_users,
         allowed_groups,
         senders: api::Senders { users, groups },
-        metadata: stored_json::object(&record.metadata),
+        metadata: JsonText::of(if record.metadata.is_empty() {
+            "{}"
+        } else {
+            &record.metadata
+        }),
         node: leading.map(|connection| connection.node),
         epoch: leading.map(|connection| connection.epoch),
         token: record.leader.as_ref().map(|(_, token)| *token),

@@ -5,6 +5,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod browser_access;
+pub(crate) mod budget;
 pub(crate) mod keys;
 pub(crate) mod machines;
 pub(crate) mod members;

@@ -19,12 +19,11 @@ use regent_state::record::{self, CommandState};
 use regent_state::{Operation, Permission, State};
 use regent_types::command::{self as api, CommandStatus};
 use regent_types::duration::HumanDuration;
+use regent_types::json_text::{self, JsonText};
 use regent_types::{AgentId, CommandId, Revision, SessionName, Time};
-use serde::{Deserialize, Serialize, Serializer};
-use serde_json::Value;
+use serde::Deserialize;
 use utoipa::IntoParams;
 
-use crate::stored_json;
 use crate::wait::Wait;
 
 regent_node::list_query! {
@@ -67,9 +66,9 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
     };
     let records = |_: Keys<'_>| records.filter(matches_query);
     let key = |command: &&Arc<record::Command>| format!("{:020}.{:010}", command.seq.0.0, command.seq.1);
-    let (records, total, next_cursor) = page.take_large(None, records, key, |command| command.text_bytes());
-    Ok(snapshot.json(&Listed {
-        commands: records,
+    let (records, total, next_cursor) = page.take(None, records, key, |command| command.text_bytes() as u64);
+    Ok(snapshot.json(&api::CommandList {
+        commands: records.into_iter().map(|command| view(command)).collect(),
         total,
         next_cursor,
     }))
@@ -78,24 +77,6 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
 fn parse_seq(key: &str) -> Option<(Revision, u32)> {
     let (revision, number) = key.split_once('.')?;
     Some((revision.parse().ok()?, number.parse().ok()?))
-}
-
-/// An [`api::CommandList`] that converts one command at a time, because parsed JSON can take 30 times the memory of its text.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Listed<'a> {
-    #[serde(serialize_with = "serialize_views")]
-    commands: Vec<&'a Arc<record::Command>>,
-    total: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    next_cursor: Option<String>,
-}
-
-fn serialize_views<S: Serializer>(
-    commands: &[&Arc<record::Command>],
-    serializer: S,
-) -> std::result::Result<S::Ok, S::Error> {
-    serializer.collect_seq(commands.iter().map(|command| view(command)))
 }
 
 /// Get a command
@@ -141,13 +122,14 @@ pub(super) async fn send(
     request: WriteRequest,
 ) -> Result<Response> {
     let wait = Wait::admit(query.wait, &request.caller)?;
-    let body: api::CreateCommand = request.json()?;
-    check_command(&body)?;
+    let (body, payload) = request.json_except::<api::CreateCommand>("payload")?;
+    let payload = validate::json("payload", payload, api::MAX_JSON_BYTES)?;
+    check_command(&body, &payload)?;
     let operation = CreateCommand {
         id: ids::command_id(),
         agent,
         session: body.session_id,
-        payload: validate::json("payload", &body.payload)?,
+        payload,
         expires_ms: validate::span("expiresIn", body.expires_in)?,
         action: body.action.into(),
     };
@@ -170,13 +152,13 @@ pub(super) async fn send(
     command_reply(StatusCode::ACCEPTED, &done)
 }
 
-fn check_command(body: &api::CreateCommand) -> Result<()> {
+fn check_command(body: &api::CreateCommand, payload: &str) -> Result<()> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
     if !(1..=MAX_ACTION).contains(&body.action.len()) || !body.action.bytes().all(is_allowed) {
         let message = format!("must have 1 to {MAX_ACTION} characters: letters, digits, `.`, `_` or `-`");
         return Err(ApiError::field("action", message));
     }
-    if body.action == "stop_session" && body.payload["deletePVC"] == true {
+    if body.action == "stop_session" && json_text::member(payload, "deletePVC") == Some("true") {
         return Err(ApiError::field(
             "payload.deletePVC",
             "is not supported; delete the session, and then its home",
@@ -184,13 +166,12 @@ fn check_command(body: &api::CreateCommand) -> Result<()> {
     }
 
     // Agents read the session from this field, and those in Go ignore its case.
-    let mut fields = body.payload.as_object().into_iter().flatten();
-    let is_own = |value: &Value| {
-        body.session_id
-            .as_ref()
-            .is_some_and(|name| value == name.as_str())
+    let is_own = |value: &str| {
+        let name = serde_json::from_str::<SessionName>(value);
+        name.is_ok_and(|name| body.session_id == Some(name))
     };
-    if fields.any(|(key, value)| key.to_uppercase() == "SESSIONID" && !is_own(value)) {
+    let mut fields = json_text::members(payload);
+    if fields.any(|(key, value)| key.to_uppercase() == "SESSIONID" && !is_own(&payload[value])) {
         return Err(ApiError::field(
             "payload.sessionId",
             "is reserved; name a session of this agent in `sessionId` of the command, or rename the field",
@@ -245,21 +226,19 @@ fn command_reply(status: StatusCode, done: &Committed) -> Result<Response> {
     ))
 }
 
-pub(super) fn view(record: &record::Command) -> api::Command {
+pub(super) fn view(record: &record::Command) -> api::Command<JsonText<'_>> {
     let status = record.state.status();
-    // A pending retry shows why the last attempt failed. A completed command shows no error.
+    // A pending retry shows why the last attempt failed. A completed command shows only why its result is missing.
     let last_error = || record.last_error.as_deref().map(str::to_owned);
     let (error, result) = match &record.state {
-        CommandState::Completed { result, .. } => (None, stored_json::parse(result)),
-        CommandState::Failed { error, .. } => (Some(error.to_string()), Value::Null),
-        CommandState::Cancelled { reason, .. } if !reason.is_empty() => {
-            (Some(reason.to_string()), Value::Null)
-        }
+        CommandState::Completed { result, .. } => (last_error().filter(|_| record.is_trimmed()), &**result),
+        CommandState::Failed { error, .. } => (Some(error.to_string()), ""),
+        CommandState::Cancelled { reason, .. } if !reason.is_empty() => (Some(reason.to_string()), ""),
         CommandState::Pending { .. }
         | CommandState::Sent { .. }
         | CommandState::Acknowledged { .. }
         | CommandState::Cancelled { .. }
-        | CommandState::Expired { .. } => (last_error(), Value::Null),
+        | CommandState::Expired { .. } => (last_error(), ""),
     };
     api::Command {
         command_id: record.id.clone(),
@@ -267,12 +246,14 @@ pub(super) fn view(record: &record::Command) -> api::Command {
         session_id: record.session.clone(),
         action: record.action.as_str().to_owned(),
         payload: match &record.payload {
-            record::Payload::None | record::Payload::Trimmed(_) => Value::Null,
-            record::Payload::Custom(custom) => stored_json::parse(&custom.json),
+            record::Payload::None | record::Payload::Trimmed(_) => JsonText::default(),
+            record::Payload::Custom(custom) => JsonText::of(&custom.json),
             record::Payload::CreateHome(id)
             | record::Payload::UseHome(id)
             | record::Payload::MeasureHome(id)
-            | record::Payload::RemoveHome(id) => serde_json::json!({ "homeId": id }),
+            | record::Payload::RemoveHome(id) => {
+                JsonText(serde_json::json!({ "homeId": id }).to_string().into())
+            }
         },
         sender: record.custom().map(|custom| custom.sender.clone()),
         status,
@@ -283,7 +264,7 @@ pub(super) fn view(record: &record::Command) -> api::Command {
         sent_at: record.sent_at.map(Time::from),
         acknowledged_at: record.acknowledged_at.map(Time::from),
         completed_at: record.state.ended_at().map(Time::from),
-        result,
+        result: JsonText::of(result),
         trimmed: record.is_trimmed(),
     }
 }
@@ -322,33 +303,15 @@ mod tests {
     /// StreamSpace fault 2: a missing error message made all pending commands unreadable.
     #[test]
     fn pending_command_has_a_null_error() {
-        let shown = view(&command_record(
+        let pending = command_record(
             CommandState::Pending {
                 not_before: Deadline(0),
             },
             None,
-        ));
-        let shown = serde_json::to_value(&shown).unwrap();
+        );
+        let shown = serde_json::to_value(view(&pending)).unwrap();
         assert!(shown["error"].is_null() && shown.as_object().unwrap().contains_key("error"));
         assert_eq!(shown["status"], "pending");
-    }
-
-    #[test]
-    fn page_has_the_documented_form() {
-        let command = Arc::new(command_record(CommandState::Expired { at: Timestamp(5) }, None));
-        for next_cursor in [None, Some("next".to_owned())] {
-            let documented = api::CommandList {
-                commands: vec![view(&command)],
-                total: 2,
-                next_cursor: next_cursor.clone(),
-            };
-            let listed = Listed {
-                commands: vec![&command],
-                total: 2,
-                next_cursor,
-            };
-            assert_eq!(serde_json::json!(listed), serde_json::json!(documented));
-        }
     }
 
     #[test]
@@ -357,25 +320,16 @@ mod tests {
             result: "{\"a\":1}".into(),
             at: Timestamp(5),
         };
-        let shown = view(&command_record(done, Some("first run failed")));
+        let done = command_record(done, Some("first run failed"));
+        let shown = view(&done);
         assert_eq!((shown.error, shown.completed_at), (None, Some(Time(5))));
-        assert_eq!(shown.result["a"], 1);
-        let again = view(&command_record(
+        assert_eq!(shown.result, JsonText::of("{\"a\":1}"));
+        let again = command_record(
             CommandState::Pending {
                 not_before: Deadline(0),
             },
             Some("first run failed"),
-        ));
-        assert_eq!(again.error.as_deref(), Some("first run failed"));
-    }
-
-    #[test]
-    fn invalid_json_from_an_agent_becomes_null() {
-        let done = CommandState::Completed {
-            result: "{broken".into(),
-            at: Timestamp(5),
-        };
-        assert_eq!(view(&command_record(done, None)).result, Value::Null);
-        assert_eq!(stored_json::object(""), serde_json::json!({}));
+        );
+        assert_eq!(view(&again).error.as_deref(), Some("first run failed"));
     }
 }

@@ -5,6 +5,7 @@
 //! slowly receives a last event `gone`. Both must read the records again. Events are never skipped silently.
 
 pub mod audit_log;
+mod record;
 pub(crate) mod view;
 
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ use axum::http::HeaderMap;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt as _, stream};
+use regent_node::api::allowance::{self, Held};
 use regent_node::api::error::{ApiError, Result};
 use regent_node::api::openapi::EventProblems;
 use regent_node::api::query::{Consistency, Name, Query, Read};
@@ -25,7 +27,7 @@ use regent_node::request::ReadRequest;
 use regent_panics::contain;
 use regent_session_streams::relay::clients::StreamClients;
 use regent_state::{AnyRecord, EventId, Permission, State};
-use regent_types::{Code, LeaseName, Revision};
+use regent_types::{Code, LeaseName, Revision, json_text};
 use serde::Deserialize;
 use tokio::sync::mpsc;
 use utoipa::IntoParams;
@@ -35,6 +37,8 @@ static STREAMS: StreamLimiter = StreamLimiter::new("event streams");
 const BATCH: usize = 64;
 /// Size at which a batch ends.
 const BATCH_BYTES: usize = 64 * 1024;
+/// Pause of a stream whose user has too many unread bytes.
+const ROOM_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout after which a stalled client is disconnected.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval of comments that keep proxies from closing an idle stream.
@@ -146,7 +150,7 @@ async fn stream_after(
                 let initial = view::lease_state(now, name, snapshot.state());
                 let data = serde_json::to_string(&initial).unwrap_or_default();
                 // The channel is empty, so this cannot fail.
-                let _ = sender.try_send(vec![Event::default().id(initial.id).data(data)]);
+                let _ = sender.try_send((vec![Event::default().id(initial.id).data(data)], None));
             }
             now
         }
@@ -179,8 +183,11 @@ async fn stream_after(
         _permit: permit,
     };
     tokio::spawn(contain(watcher.run()));
-    let batches = stream::unfold(receiver, |mut receiver| async move {
-        Some((receiver.recv().await?, receiver))
+    // A batch keeps its room until the connection asks for the next one.
+    let batches = stream::unfold((receiver, None), |(mut receiver, sent)| async move {
+        drop(sent);
+        let (events, held) = receiver.recv().await?;
+        Some((events, (receiver, held)))
     });
     let mut response = Sse::new(batches.flat_map(stream::iter).map(Ok::<_, !>))
         .keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL))
@@ -250,13 +257,14 @@ struct Watcher {
     position: EventId,
     /// Events up to this one may be missing, because the client asked for all that are still stored.
     gaps_until: EventId,
-    sender: mpsc::Sender<Vec<Event>>,
+    sender: mpsc::Sender<(Vec<Event>, Option<Held<'static>>)>,
     _permit: Permit<'static>,
 }
 
 /// Next step of a stream.
 enum Batch {
-    Events(Vec<Event>),
+    /// Events, and their bytes.
+    Events(Vec<Event>, usize),
     /// There are no new events.
     Waiting,
     /// The next events were pruned because the client reads too slowly.
@@ -291,9 +299,18 @@ impl Watcher {
             if self.api.node().out_of_service().is_some() {
                 return; // the client can resume on another node
             }
+            let position = self.position;
             match self.batch() {
-                Batch::Events(events) if events.is_empty() => {}
-                Batch::Events(events) => room.send(events),
+                Batch::Events(events, _) if events.is_empty() => {}
+                Batch::Events(events, bytes) => {
+                    if let Ok(held) = allowance::unread(&self.caller.principal, bytes) {
+                        room.send((events, held));
+                    } else {
+                        drop(events);
+                        self.position = position;
+                        tokio::time::sleep(ROOM_INTERVAL).await;
+                    }
+                }
                 Batch::Waiting => tokio::select! {
                     changed = applied.changed() => if changed.is_err() { return },
                     () = tokio::time::sleep(TOKEN_CHECK_INTERVAL) => if self.clients.is_cut_off() { return },
@@ -305,7 +322,7 @@ impl Watcher {
                     let last = Event::default()
                         .event("gone")
                         .data("events were pruned before this client read them; read the records again");
-                    room.send(vec![last]);
+                    room.send((vec![last], None));
                     return;
                 }
                 Batch::Unauthorized => return,
@@ -336,7 +353,11 @@ impl Watcher {
             self.position = *id;
             if self.wants(id.0, event, &view.state) {
                 let shown = view::event(*id, event, &view.state);
-                let data = serde_json::to_string(&shown).unwrap_or_default();
+                let mut data = json_text::to_string(&shown).unwrap_or_default();
+                // An event is one line. In JSON, line breaks can only be white space.
+                if data.contains('\n') || data.contains('\r') {
+                    data = data.replace(['\n', '\r'], " ");
+                }
                 bytes += data.len();
                 events.push(Event::default().id(shown.id).data(data));
             }
@@ -345,7 +366,7 @@ impl Watcher {
             }
         }
         if seen {
-            Batch::Events(events)
+            Batch::Events(events, bytes)
         } else {
             Batch::Waiting
         }

@@ -44,14 +44,22 @@ pub fn body(bytes: &[u8]) {
         2 => check_body(body, |body: &agent::RegisterAgent| {
             validate::labels("labels", &body.labels)?;
             validate::capacity(&body.capacity)?;
-            check_stored_json(&validate::json("metadata", &body.metadata)?);
+            check_stored_json(&validate::json(
+                "metadata",
+                &body.metadata.to_string(),
+                command::MAX_JSON_BYTES,
+            )?);
             Ok(())
         }),
         3 => check_body(body, |body: &agent::DrainAgent| {
             validate::span("deadline", body.deadline).map(drop)
         }),
         4 => check_body(body, |body: &command::CreateCommand| {
-            check_stored_json(&validate::json("payload", &body.payload)?);
+            check_stored_json(&validate::json(
+                "payload",
+                &body.payload.to_string(),
+                command::MAX_JSON_BYTES,
+            )?);
             Ok(())
         }),
         5 => check_body(body, |_: &lease::AcquireLease| Ok(())),
@@ -135,13 +143,15 @@ pub fn parameters(bytes: &[u8]) {
             check_result(Page::new("leases", Some(5), Some(&text)));
             // Any key can be encoded in a cursor and decoded again.
             let page = Page::new("leases", Some(1), None).expect("a page without a cursor is valid");
-            let (_, _, next) = page.take(|_| [&text, &text].into_iter(), ToString::to_string);
+            let (_, _, next) = page.take(None, |_| [&text, &text].into_iter(), ToString::to_string, |_| 0);
             let next = next.expect("there is a second record");
             if text.len() <= 800 {
                 let after = Page::new("leases", Some(1), Some(&next)).expect("the cursor was generated");
                 let (found, ..) = after.take(
+                    None,
                     |keys| [&text].into_iter().filter(move |text| contains(keys, text)),
                     ToString::to_string,
+                    |_| 0,
                 );
                 assert!(found.is_empty(), "a page starts after the previous key");
             }

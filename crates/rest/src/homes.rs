@@ -17,7 +17,7 @@ use regent_node::auth::caller::AuthenticatedCaller;
 use regent_node::request::{ReadRequest, WriteRequest};
 use regent_state::operation::HomePath;
 use regent_state::record::{self, HomeState};
-use regent_state::{Operation, Permission, State};
+use regent_state::{Operation, Permission, Record as _, State};
 use regent_types::{AgentId, HomeName, UserName, home as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -81,12 +81,14 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListHomes>) -
     homes.sort_by_key(|home| home.id);
     let key = |home: &&Arc<record::Home>| format!("{:020}", home.id.0);
     let (homes, total, next_cursor) = page.take(
+        None,
         |keys| {
             homes
                 .into_iter()
                 .filter(move |home| paging::contains(keys, &key(home)))
         },
         key,
+        |home| home.memory(),
     );
     let body = api::HomeList {
         homes: homes.into_iter().map(|home| view_in(state, home)).collect(),

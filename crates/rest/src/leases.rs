@@ -23,7 +23,7 @@ use regent_node::leases::keepalive::{KeepaliveBatcher, KeepaliveError};
 use regent_node::leases::waiters::{AcquireOutcome, AcquireRequest, LeaseWaiters};
 use regent_node::request::{ReadRequest, ReadView, WriteRequest};
 use regent_raft::ReadError;
-use regent_state::{Operation, Permission, Rejection, State, record};
+use regent_state::{Operation, Permission, Record as _, Rejection, State, record};
 use regent_types::{Code, FencingToken, LeaseName, Principal, Revision, lease as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -48,7 +48,11 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
     let own = |lease: &&Arc<record::Lease>| snapshot.may(Permission::ListLeases(&lease.owner));
     let leases = snapshot.state().leases();
     let records = |keys: Keys<'_>| leases.range::<_, str>(keys).map(|(_, lease)| lease).filter(own);
-    let (records, total, next_cursor) = page.take(records, |lease| lease.name.to_string());
+    let bytes = |lease: &&Arc<record::Lease>| {
+        let candidates = snapshot.state().queue_of(&lease.name);
+        lease.memory() + candidates.map(|candidate| candidate.memory()).sum::<u64>()
+    };
+    let (records, total, next_cursor) = page.take(None, records, |lease| lease.name.to_string(), bytes);
     let names: Vec<LeaseName> = records.iter().map(|lease| lease.name.clone()).collect();
     let remaining = remaining(&request, &snapshot, &names).await;
     let state = snapshot.state();

@@ -32,7 +32,6 @@ mod secrets;
 mod sessions;
 mod sign_in;
 pub mod status;
-mod stored_json;
 mod templates;
 mod tokens;
 mod users;
@@ -40,8 +39,6 @@ mod wait;
 
 use regent_node::api::openapi;
 use regent_node::gateway;
-use regent_state::{AnyRecord, State};
-use serde_json::{Value, json};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -161,6 +158,7 @@ fn routes() -> OpenApiRouter<Handles> {
             users::set_default_quota,
             users::patch_default_quota
         ))
+        .routes(routes!(cluster::budget::get, cluster::budget::set))
         .routes(routes!(cluster::machines::check))
         .routes(routes!(cluster::machines::join))
         .routes(routes!(cluster::members::remove))
@@ -170,41 +168,4 @@ fn routes() -> OpenApiRouter<Handles> {
         .routes(routes!(health::version))
         .routes(routes!(metrics::get))
         .routes(routes!(router::openapi_document))
-}
-
-/// Returns a record as events show it: equal on every node, and without secrets.
-pub(crate) fn view_in_event(record: &AnyRecord, state: &State) -> Value {
-    match record {
-        AnyRecord::Session(record) => json!(sessions::view::view(record, None)),
-        AnyRecord::Home(record) => json!(homes::view(record)),
-        AnyRecord::Saves(record) => json!(homes::save_status::view(record, None)),
-        // They have no events.
-        AnyRecord::Repository(_) | AnyRecord::Origin(_) => Value::Null,
-        AnyRecord::Agent(record) => without(
-            "drain",
-            without("activeSessions", json!(agents::view(record, state))),
-        ),
-        AnyRecord::Command(record) => json!(commands::view(record)),
-        // Candidates have events of their own.
-        AnyRecord::Lease(record) => json!(leases::view(record, None, [])),
-        AnyRecord::Candidate(record) => json!(leases::view_candidate(record)),
-        // Clients may store events.
-        AnyRecord::Template(record) => json!(templates::view(record, false)),
-        AnyRecord::Secret(record) => json!(secrets::view(record)),
-        AnyRecord::User(record) => json!(users::view(record)),
-        AnyRecord::Token(record) => without("role", json!(tokens::view(record, state))),
-        AnyRecord::Member(record) => cluster::members::view(record),
-        AnyRecord::LeasePrefix(record) => json!(leases::prefixes::view(record)),
-        AnyRecord::Provider(record) => json!(providers::view(record).ok()),
-        AnyRecord::Restored(record) => cluster::view_restored(record),
-        AnyRecord::Cluster(record) => json!({ "clusterId": record.id }),
-    }
-}
-
-/// Removes a field that is computed from the current state, because an event must be the same on every node.
-fn without(field: &str, mut record: Value) -> Value {
-    if let Some(record) = record.as_object_mut() {
-        record.remove(field);
-    }
-    record
 }

@@ -143,6 +143,8 @@ fn sample(monitor: &Monitor) {
         state.agents().values().map(|a| status(a)),
     );
     let unhealthy = state.agents().values().filter(|agent| agent.problem().is_some());
+    gauge("regent_records_bytes", state.bytes());
+    gauge("regent_records_budget_bytes", state.budget());
     gauge("regent_agents_unhealthy", unhealthy.count() as u64);
     gauge("regent_replacements_paused", state.replacement_is_paused().into());
     let statuses = [

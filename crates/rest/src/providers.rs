@@ -226,7 +226,7 @@ fn check(spec: &api::ProviderSpec) -> Result<()> {
         holds.then_some(()).ok_or_else(|| ApiError::field(field, message))
     };
     let json = serde_json::json!(spec);
-    let fits = json.to_string().len() <= MAX_SETTINGS_BYTES && regent_types::command::is_shallow(&json);
+    let fits = regent_types::json_text::check(&json.to_string(), MAX_SETTINGS_BYTES).is_ok();
     require(
         fits,
         "body",

@@ -49,8 +49,11 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListQuery>) -
     snapshot.authorize(Permission::ManageSecrets(&owner))?;
     let all = snapshot.state().secrets_of(&owner);
     let (records, total, next_cursor) = page.take(
+        None,
         |keys: Keys<'_>| all.filter(move |secret| paging::contains(keys, secret.key.name.as_str())),
         |secret| secret.key.name.to_string(),
+        // The list shows no values.
+        |secret| secret.key.name.as_str().len() as u64,
     );
     let body = api::SecretList {
         secrets: records.into_iter().map(|secret| view(secret)).collect(),

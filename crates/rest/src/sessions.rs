@@ -122,7 +122,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
         tag: query.tag.as_deref(),
     };
     let state = snapshot.state();
-    let (records, total, next_cursor) = page.take_large(
+    let (records, total, next_cursor) = page.take(
         state.count_found(&filter),
         |keys| {
             state
@@ -130,7 +130,8 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
                 .filter(|session| !query.shared || snapshot.may(Permission::OpenSessionPage(session)))
         },
         |session| session.name.to_string(),
-        |session| session.metadata.len(),
+        // The list shows no manifests. It parses the metadata, which multiplies its size.
+        |session| session.bytes() - session.manifest.text.len() as u64 + 8 * session.metadata.len() as u64,
     );
     let names: Vec<SessionName> = records.iter().map(|record| record.name.clone()).collect();
     let active = last_activity(&request, &snapshot, &names).await;

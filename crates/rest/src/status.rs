@@ -29,6 +29,9 @@ use tokio::time::{Instant, sleep};
 /// Interval of the checks. A request of an operator also runs them.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Use of the budget from which the status warns.
+const LOW_BUDGET_PERCENT: u64 = 80;
+
 /// The sources of the status, and its problems.
 pub struct Monitor {
     pub api: Api,
@@ -59,11 +62,21 @@ pub async fn run(monitor: Arc<Monitor>, providers: Arc<Providers>) {
     tokio::join!(checks, own::check_providers(&monitor, &providers));
 }
 
+fn low_budget(state: &State) -> Option<Finding> {
+    let code = match state.bytes() * 100 / state.budget() {
+        100.. => ProblemCode::BudgetReached,
+        LOW_BUDGET_PERCENT.. => ProblemCode::BudgetLow,
+        _ => return None,
+    };
+    Some(Finding::of_cluster(code, state.describe_budget()))
+}
+
 /// Updates the list of problems.
 pub(crate) fn check(monitor: &Monitor, state: &State) {
     let now = monitor.node().cluster_now();
     let mut found = members::find(monitor, state);
     found.extend(tolerance::crowded_machine(monitor));
+    found.extend(low_budget(state));
     found.extend(keys::find(state));
     found.extend(saves::find(monitor, state));
     if state.awaits_confirmation() {

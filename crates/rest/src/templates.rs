@@ -75,9 +75,10 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
         found.filter(|template| snapshot.may(Permission::UseTemplate(template)))
     };
     let key = |template: &&Arc<record::Template>| template.name.to_string();
-    let bytes =
-        |template: &&Arc<record::Template>| template.manifest.text.len() + template.settings.icon_bytes();
-    let (records, total, next_cursor) = page.take_large(None, records, key, bytes);
+    let bytes = |template: &&Arc<record::Template>| {
+        (template.manifest.text.len() + template.settings.icon_bytes()) as u64
+    };
+    let (records, total, next_cursor) = page.take(None, records, key, bytes);
     let templates = records
         .into_iter()
         .filter_map(|template| view_for_caller(&snapshot, template))

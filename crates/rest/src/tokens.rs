@@ -15,7 +15,7 @@ use regent_node::ids;
 use regent_node::request::{Committed, ReadRequest, WriteRequest};
 use regent_state::operation::CreateToken;
 use regent_state::record::{self, JoinScope, Subject};
-use regent_state::{Operation, Permission, State};
+use regent_state::{Operation, Permission, Record as _, State};
 use regent_tls::{JoinToken, MachineRole};
 use regent_types::{AgentId, Time, TokenId, UserName, auth as api};
 
@@ -45,18 +45,23 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListTokens>) 
     snapshot.authorize(Permission::ListTokens(owner))?;
     let state = snapshot.state();
     let key = |token: &&Arc<record::ApiToken>| token.id.to_string();
+    let bytes = |token: &&Arc<record::ApiToken>| token.memory();
     let (records, total, next_cursor) = match owner {
         Some(user) => {
             let subject = Subject::User(user.clone());
             let own = state.tokens_of(&subject);
             page.take(
+                None,
                 |keys| own.filter(move |token| contains(keys, token.id.as_str())),
                 key,
+                bytes,
             )
         }
         None => page.take(
+            None,
             |keys| state.tokens().range::<_, str>(keys).map(|(_, token)| token),
             key,
+            bytes,
         ),
     };
     let tokens = records.into_iter().map(|token| view(token, state)).collect();

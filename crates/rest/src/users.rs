@@ -14,7 +14,7 @@ use regent_node::auth::passwords;
 use regent_node::request::{Committed, ReadRequest, WriteRequest};
 use regent_state::operation::CreateUser;
 use regent_state::record::{self, Role};
-use regent_state::{Operation, Permission};
+use regent_state::{Operation, Permission, Record as _};
 use regent_types::agent::AllocatedResources;
 use regent_types::{Cpu, Memory, Principal, UserName, auth as api};
 
@@ -36,7 +36,8 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
         let found = users.range::<_, str>(keys).map(|(_, user)| user);
         found.filter(|user| snapshot.may(Permission::ReadUser(&user.name)))
     };
-    let (records, total, next_cursor) = page.take(records, |user| user.name.to_string());
+    let (records, total, next_cursor) =
+        page.take(None, records, |user| user.name.to_string(), |user| user.memory());
     let users = records
         .into_iter()
         .map(|user| view_with_disk(snapshot.state(), user))

@@ -113,7 +113,12 @@ impl State {
             return applied;
         }
         let mut txn = Txn::new(self, journal, meta.leadership, actor);
-        let applied = txn.run(|txn| request.operation.execute(txn));
+        let rule = |txn: &mut Txn<'_>| request.operation.execute(txn);
+        let applied = if request.operation.needs_room(&txn) {
+            txn.run_within_budget(rule)
+        } else {
+            txn.run(rule)
+        };
         if let Some(Idempotency { key, body }) = request.idempotency
             && is_final(&applied)
         {
@@ -191,7 +196,7 @@ fn without_variables(mut outcome: Outcome) -> Outcome {
 /// that a retry with the same key can succeed.
 fn is_final(applied: &Applied) -> bool {
     match applied {
-        Ok(_) => true,
+        Ok(outcome) => *outcome != Outcome::Unfinished,
         Err(rejection) => match rejection {
             Rejection::Forbidden(_)
             | Rejection::NotFound { .. }

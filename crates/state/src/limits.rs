@@ -73,7 +73,7 @@ pub const MAX_QUEUE_FOR_SENDERS: usize = MAX_QUEUE / 2;
 pub const MAX_OPEN_COMMANDS_EACH: usize = 100;
 /// Maximum number of commands per sender. Beyond it, the oldest ended one is deleted.
 pub const MAX_SENT_COMMANDS_EACH: usize = 1_000;
-/// Maximum size of the payloads of open commands in bytes, per user of any role. Fits a thousand of the largest.
+/// Maximum size of the payloads of open commands in bytes, per user of any role. Fits 128 of the largest.
 pub const MAX_OPEN_COMMAND_BYTES_EACH: u64 = 64 << 20;
 /// Size of the payloads and results of ended commands per user, from which the oldest ones are removed.
 pub const MAX_ENDED_COMMAND_BYTES_EACH: u64 = 8 << 20;
@@ -81,8 +81,6 @@ pub const MAX_ENDED_COMMAND_BYTES_EACH: u64 = 8 << 20;
 pub const MAX_ENDED_COMMAND_BYTES: u64 = 256 << 20;
 /// Time for which a result stays in spite of these limits, so that its sender can read it.
 pub const MIN_RESULT_RETENTION_MS: u64 = 60_000;
-/// Size of all payloads and results from which commands are refused: a quarter of the memory that the chart gives a node.
-pub const MAX_COMMAND_BYTES: u64 = 1 << 30;
 /// Maximum number of sessions per `PlaceQueued`, which bounds the time to apply it.
 pub const MAX_PLACED_AT_ONCE: usize = 256;
 /// Maximum number of tags per session.
@@ -95,8 +93,8 @@ pub const MAX_GROUP_NAME: usize = 320;
 pub const MAX_TAG: usize = 256;
 /// Maximum size of reasons and errors in bytes. They are part of every listing and event.
 pub const MAX_TEXT: usize = 2_000;
-/// Maximum size of payloads, results and metadata in bytes. They are kept in memory and in snapshots.
-pub const MAX_JSON: usize = 64 << 10;
+/// Maximum size of the metadata of an agent or session in bytes. Each change of the record logs it again.
+pub const MAX_METADATA: usize = 64 << 10;
 /// Maximum size of a template's manifest in bytes. Every session has a reference to it.
 pub const MAX_MANIFEST: usize = 64 << 10;
 /// Maximum size of the icons of all templates together, in bytes of their URLs. Fits 240 icons of the largest size.
@@ -109,6 +107,16 @@ pub const MAX_SPAN_MS: u64 = 10 * 366 * 24 * 3_600_000;
 // Limits per table. The total protects the memory of the nodes. The limit per user or agent (`..._EACH`) protects users
 // from each other; operators and admins are exempt from it.
 
+/// Budget of all records in bytes, unless an admin sets another. Admits a million sessions, and fits the 4 GiB of the chart.
+pub const DEFAULT_BUDGET: u64 = 2_560 << 20;
+/// Smallest budget. A smaller number probably lacks its unit.
+pub const MIN_BUDGET: u64 = 16 << 20;
+/// Ended commands, and the results of idempotency keys, can each take one part in this many of the budget.
+pub const HISTORY_PART: u64 = 8;
+/// Results can exceed the budget by one part in this many, because their commands were admitted.
+pub const RESULT_RESERVE_PART: u64 = 8;
+/// Maximum number of sessions or homes of a lost agent that one operation changes. Each can add 10 KB to its change set.
+pub const MAX_GIVEN_UP_AT_ONCE: usize = 100;
 /// Maximum number of leases.
 pub const MAX_LEASES: usize = 50_000;
 /// Maximum number of leases per user or agent.
@@ -129,9 +137,7 @@ pub const MAX_LIVE_EACH: u32 = 1_000;
 pub const MAX_WAITING_EACH: usize = 500;
 /// Maximum number of sessions per user. Beyond it, the session that ended first is deleted, unless it has files.
 pub const MAX_SESSIONS_EACH: usize = 2_000;
-/// Maximum of [`Session::bytes`](crate::record::Session::bytes) over all sessions: 2 KiB for each.
-pub const MAX_SESSION_BYTES: u64 = 4 << 30;
-/// Maximum of these bytes per user. Beyond it, the sessions that ended first are deleted.
+/// Maximum of [`Session::bytes`](crate::record::Session::bytes) per user. Beyond it, the sessions that ended first are deleted.
 pub const MAX_SESSION_BYTES_EACH: u64 = 8 << 20;
 /// Bytes for each session of a quota. They raise the maximum of a user with a quota above a thousand sessions.
 pub const SESSION_BYTES_PER_QUOTA: u64 = 8 << 10;
@@ -143,9 +149,11 @@ pub const MAX_ORIGINS_EACH: usize = 2_000;
 pub const MAX_SECRETS: usize = 20_000;
 /// Maximum number of secrets of each user, and of the templates together.
 pub const MAX_SECRETS_EACH: usize = 200;
-/// Maximum size of a secret in bytes, as for any variable.
-pub const MAX_SECRET_BYTES: usize = 8 << 10;
-/// Maximum number of secrets to which a template refers, and a session besides. All values of a start must fit into one frame.
+/// Maximum size of a secret in bytes. Fits a kubeconfig with ten clusters. Linux allows 128 KiB for one variable.
+pub const MAX_SECRET_BYTES: usize = 64 << 10;
+/// Maximum size of all secrets of one start in bytes. They must fit into one frame, in which JSON can double them.
+pub const MAX_SECRET_BYTES_PER_START: usize = 256 << 10;
+/// Maximum number of secrets to which a template refers, and a session besides.
 pub const MAX_SECRET_REFERENCES: usize = 16;
 /// Maximum number of records of homes. Only requests are rejected at this limit; a home that is left behind always gets one.
 pub const MAX_HOMES: usize = 1_000_000;
@@ -207,15 +215,6 @@ pub fn cut(mut text: String) -> String {
         text.truncate(edge);
     }
     text
-}
-
-/// Replaces JSON text that is too large by a note. Truncation would make it invalid.
-pub(crate) fn bounded_json(text: String) -> String {
-    if text.len() > MAX_JSON {
-        format!("{{\"omitted\":\"larger than {MAX_JSON} bytes\"}}")
-    } else {
-        text
-    }
 }
 
 /// Queued sessions that a request checks before it takes free room. Every node does that for every start.
@@ -320,7 +319,5 @@ mod tests {
         let short = cut(format!("x{long}"));
         assert!(short.len() <= MAX_TEXT && short.ends_with('ä'));
         assert_eq!(cut("short".to_owned()), "short");
-        assert_eq!(bounded_json("{}".to_owned()), "{}");
-        assert!(bounded_json("1".repeat(MAX_JSON + 1)).starts_with("{\"omitted\""));
     }
 }

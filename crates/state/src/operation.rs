@@ -4,6 +4,8 @@
 
 #![allow(missing_docs, reason = "the names and types of most fields say everything")]
 
+mod classes;
+
 use std::collections::BTreeSet;
 
 use regent_types::keys::Keyring;
@@ -71,16 +73,6 @@ pub struct Request {
 }
 
 impl Request {
-    /// Returns true if it ends or continues work that the cluster has accepted, or elects a leader. Under overload, such requests go
-    /// before those that bring new work.
-    pub fn is_urgent(&self) -> bool {
-        match self.operation {
-            Operation::AgentConnected(_) => false,
-            Operation::Campaign(_) | Operation::ReleaseLease { .. } | Operation::CancelCommand { .. } => true,
-            _ => matches!(self.caller, Caller::Node(_)),
-        }
-    }
-
     /// Encodes the request. Fails if it needs a higher feature level.
     pub fn encode(&self, level: u32) -> Result<Vec<u8>, CodecError> {
         if let Operation::PutTemplate(op) = &self.operation
@@ -521,28 +513,12 @@ pub enum Operation {
     /// Deletes a command that has ended.
     #[serde(serialize_with = "Since::<3>::variant")]
     DeleteCommand(CommandId),
+    /// Sets the budget of all records, in bytes.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    SetBudget(u64),
 }
 
 impl Operation {
-    /// Returns true for the frequent operations that never change many records. Any other one may take seconds to evaluate.
-    pub fn is_small(&self) -> bool {
-        match self {
-            // A host lease decides about all exclusive sessions of its agent.
-            Self::AcquireLease { name, .. }
-            | Self::ReleaseLease { name, .. }
-            | Self::Campaign(Campaign { name, .. }) => name.host().is_none(),
-            Self::CreateSession(_)
-            | Self::PatchSession(_)
-            | Self::DeleteSession(_)
-            | Self::ReportSession(_)
-            | Self::CreateCommand(_)
-            | Self::CommandSent { .. }
-            | Self::CommandAcked(_)
-            | Self::CommandCompleted { .. } => true,
-            _ => false,
-        }
-    }
-
     /// Calls the handler of the operation.
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Applied {
         match self {
@@ -674,6 +650,7 @@ impl Operation {
             Self::SetBrowserAccess(settings) => cluster::browser_access::set(txn, settings.as_ref()),
             Self::BeginOrder { wall_ms } => cluster::browser_access::begin_order(txn, *wall_ms),
             Self::FinishOrder(op) => cluster::browser_access::finish_order(txn, op),
+            Self::SetBudget(bytes) => cluster::budget::set(txn, *bytes),
             Self::SetDefaultQuota(quota) => cluster::quotas::set_default_quota(txn, *quota),
             Self::ReviewHome(id) => sessions::transfers::review(txn, *id),
             Self::RequestSave(path, request) => sessions::homes::request_save(txn, path, request),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use regent_types::level::Since;
 use regent_types::{AgentId, CommandId, Epoch, FencingToken, HomeName, Revision, SessionName};
 
 use crate::record::{Candidate, Session};
@@ -41,6 +42,9 @@ pub enum Outcome {
     Replayed(Box<Outcome>),
     /// The lease is held. The candidate waits in its queue.
     Queued(Arc<Candidate>),
+    /// A part of the work is done. The caller repeats the operation for the rest, so that other writes get their turn.
+    #[serde(serialize_with = "Since::<3>::unit_variant")]
+    Unfinished,
 }
 
 impl Outcome {

@@ -64,6 +64,7 @@ pub enum Permission<'a> {
     ConnectAgent(&'a AgentId),
     ScheduleAgent,
     DeclareAgentLost,
+    ReadBudget,
     DeleteAgent,
 
     ReadCommand(&'a Command),
@@ -436,6 +437,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
             format!("the token of {who} cannot be used to connect agent {id}")
         }),
         P::ScheduleAgent => operator(false, "cordon or drain agents"),
+        P::ReadBudget => operator(false, "read the budget of the records"),
         P::DeclareAgentLost => operator(false, "declare agents lost"),
         P::DeleteAgent => operator(false, "delete agents"),
 

@@ -15,7 +15,7 @@ use crate::outcome::Rejection;
 use crate::record::{Agent, Audience, Command, Scheduling, SecretOwner, SessionState, User};
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::txn::Txn;
+use crate::txn::{Turn, Txn};
 use crate::workloads::sessions::exclusive::PreviousAgent;
 use crate::workloads::sessions::loss_policy::may_be_restored;
 use crate::workloads::sessions::reported::ReportedSession;
@@ -145,20 +145,25 @@ pub(crate) fn check_agent_deletion(state: &State, agent: &Agent, force: bool) ->
     }
 }
 
-/// Moves or gives up the sessions of an agent that is about to be deleted.
-pub(crate) fn agent_lost(txn: &mut Txn<'_>, mut agent: Agent) {
+/// Moves or gives up the sessions of an agent that is about to be deleted. Returns false if some are left for the next operation.
+pub(crate) fn agent_lost(txn: &mut Txn<'_>, mut agent: Agent) -> bool {
     let id = agent.id.clone();
     let state = txn.state();
     let can_move = agent.allocated.live() > 0
         && state.sessions_of_agent(&id).any(|session| {
             session.options.is_movable() || session.state.is_restoring() || may_be_restored(state, session)
         });
-    // Its sessions must not be placed on it again.
-    if can_move && agent.scheduling == Scheduling::Eligible {
+    // Its sessions must not be placed on it again, and no others between two operations.
+    let takes_several = !Turn::new(txn).fits(agent.allocated.live() as usize);
+    if (can_move || takes_several) && agent.scheduling == Scheduling::Eligible {
         agent.scheduling = Scheduling::Cordoned;
         txn.put(EventKind::AgentScheduling, agent);
     }
+    if hosts::give_up_some(txn, &id, "was deleted") {
+        return false;
+    }
     hosts::give_up(txn, &id, "was deleted");
+    true
 }
 
 /// Starts the exclusive sessions of expired leases `host/{id}` again. `has_failed` is false for a lease that was revoked.

@@ -30,6 +30,11 @@ use crate::store::tables::{Stored, Tables};
 /// Maximum number of commands that [`State::deliverable`] returns.
 pub const MAX_DELIVERABLE: usize = 64;
 
+/// Memory of a record up to which it counts once in [`State::snapshot_cost`].
+const ORDINARY_RECORD_BYTES: u64 = 1_024;
+/// Further bytes that take as long to write or read as one more record.
+const BYTES_PER_RECORD: u64 = 256;
+
 /// The replicated state. Cheap to clone. Dereferences to its [`Tables`].
 #[derive(Debug, Clone, Default)]
 pub struct State {
@@ -416,8 +421,14 @@ impl State {
         self.recorded.by_key.len()
     }
 
-    /// Returns the number of records in all tables, and of idempotency keys.
+    /// Returns the number of records, without events.
     pub fn record_count(&self) -> u64 {
         (self.tables.rows() + self.recorded.by_key.len()) as u64
+    }
+
+    /// Returns the cost of a snapshot, as a number of ordinary records. Large ones count many times.
+    pub fn snapshot_cost(&self) -> u64 {
+        let count = self.record_count();
+        count.max(self.bytes().saturating_sub(count * ORDINARY_RECORD_BYTES) / BYTES_PER_RECORD)
     }
 }

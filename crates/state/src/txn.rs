@@ -7,13 +7,16 @@
 
 mod correction;
 mod journal;
+mod turn;
 
 use std::sync::Arc;
 
 use regent_types::{HomeId, Revision};
 
 pub(crate) use self::journal::Journal;
+pub(crate) use self::turn::Turn;
 use crate::actor::Actor;
+use crate::limits::MAX_EVICTED;
 use crate::meta::Leadership;
 use crate::outcome::{Applied, Rejection};
 use crate::policy::{self, Permission};
@@ -61,6 +64,22 @@ impl<'a> Txn<'a> {
             "a rule has changed records before its rejection"
         );
         applied
+    }
+
+    /// Like [`Txn::run`]. If the records are at their budget, undoes and rejects the operation unless they have not grown.
+    pub(crate) fn run_within_budget(&mut self, rule: impl FnOnce(&mut Self) -> Applied) -> Applied {
+        let bytes = self.state.bytes();
+        if bytes < self.state.budget() {
+            return self.run(rule);
+        }
+        let before = self.state.clone();
+        let applied = self.run(rule);
+        if self.state.bytes() <= bytes {
+            return applied;
+        }
+        *self.state = before;
+        *self.journal = Journal::default();
+        Err(self.state.budget_refusal())
     }
 
     /// Returns the cluster time. Only [`Txn::correct_time`] can set it back.
@@ -164,7 +183,12 @@ impl<'a> Txn<'a> {
             None
         };
         self.state.recorded.insert(&Arc::new(recorded));
-        while let Some(key) = self.state.recorded.beyond_limits(limited.as_ref()) {
+        let budget = self.state.budget();
+        // After the budget was lowered, many are beyond it.
+        for _ in 0..MAX_EVICTED {
+            let Some(key) = self.state.recorded.beyond_limits(limited.as_ref(), budget) else {
+                break;
+            };
             self.delete_recorded(key);
         }
     }

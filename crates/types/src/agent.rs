@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::duration::HumanDuration;
 use crate::lenient::{self, Fallback};
@@ -213,7 +214,7 @@ pub struct RegisterAgent {
     pub senders: Option<Senders>,
     /// Custom JSON of up to 64 KiB.
     #[serde(default)]
-    pub metadata: serde_json::Value,
+    pub metadata: Value,
     /// Abilities on which placement depends. Only an agent itself sends them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub capabilities: Option<Capabilities>,
@@ -233,7 +234,7 @@ impl RegisterAgent {
             allowed_groups: None,
             allow_all: false,
             senders: None,
-            metadata: serde_json::Value::Null,
+            metadata: Value::Null,
             capabilities: None,
         }
     }
@@ -265,7 +266,8 @@ pub struct DrainAgent {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
-pub struct Agent {
+#[cfg_attr(feature = "openapi", schema(bound = ""))]
+pub struct Agent<Json = Value> {
     /// Id of the agent.
     pub agent_id: AgentId,
     /// Runtime of the agent: `process`, `docker`, `kubernetes` or a custom value.
@@ -314,7 +316,8 @@ pub struct Agent {
     #[serde(default)]
     pub senders: Senders,
     /// Custom JSON that was sent when the agent registered.
-    pub metadata: serde_json::Value,
+    #[cfg_attr(feature = "openapi", schema(value_type = Value))]
+    pub metadata: Json,
     /// Node that holds the connection of the leading replica; `null` if no replica leads.
     pub node: Option<NodeId>,
     /// Epoch of the connection of the leading replica; `null` if no replica leads.
@@ -373,9 +376,11 @@ pub struct AgentReplica {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
-pub struct AgentList {
+#[cfg_attr(feature = "openapi", schema(bound = ""))]
+pub struct AgentList<Json = Value> {
     /// Agents on this page, sorted by id.
-    pub agents: Vec<Agent>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Agent>))]
+    pub agents: Vec<Agent<Json>>,
     /// Number of matching agents on all pages.
     pub total: u64,
     /// Value of `cursor` for the next page; absent on the last page.

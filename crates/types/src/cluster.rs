@@ -1,10 +1,12 @@
 //! REST bodies of `/cluster` and `/version`, and the names of response headers.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use crate::keys::Keyring;
 use crate::lenient::{self, Fallback};
-use crate::{AgentId, ClusterId, NodeId, Revision, StoreId, Time};
+use crate::{AgentId, ClusterId, Memory, NodeId, Revision, StoreId, Time};
 
 /// Response to `GET /cluster`: the cluster as seen by the node that answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -278,4 +280,26 @@ pub const REQUEST_ID_HEADER: &str = "x-request-id";
 pub struct RecoveryKey {
     /// Identity file of `age`: one line, and two more for each rotation of the keys.
     pub key: String,
+}
+
+/// Response to `GET /cluster/budget`: the memory that the records of the cluster take on each node, as an estimate.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct Budget {
+    /// Size from which requests that add to the records are refused.
+    pub budget: Memory,
+    /// Size of all records.
+    pub used: Memory,
+    /// Size of each table that has records, such as `session` or `command`.
+    pub tables: BTreeMap<String, Memory>,
+}
+
+/// Body of `PUT /cluster/budget`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct SetBudget {
+    /// The new budget: at least `16Mi`.
+    pub budget: Memory,
 }

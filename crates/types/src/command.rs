@@ -6,39 +6,8 @@ use serde_json::Value;
 use crate::lenient::{self, Fallback};
 use crate::{AgentId, CommandId, SessionName, Time, UserName};
 
-/// Maximum size of a payload or result, in bytes of compact JSON.
-pub const MAX_JSON_BYTES: usize = 64 << 10;
-/// Maximum nesting of arbitrary JSON. It is embedded in lists, events and frames, and most decoders, including Regent's, reject
-/// more than 127 levels in total.
-pub const MAX_JSON_DEPTH: usize = 100;
-
-/// Returns whether JSON has at most [`MAX_JSON_DEPTH`] levels.
-pub fn is_shallow(value: &Value) -> bool {
-    fn within(value: &Value, levels: usize) -> bool {
-        match value {
-            Value::Array(values) => levels > 0 && values.iter().all(|value| within(value, levels - 1)),
-            Value::Object(fields) => levels > 0 && fields.values().all(|value| within(value, levels - 1)),
-            Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => true,
-        }
-    }
-    within(value, MAX_JSON_DEPTH)
-}
-
-/// Returns the error with which a custom action fails if its result cannot be stored.
-pub fn check_result(result: &Value) -> Result<(), String> {
-    if !is_shallow(result) {
-        return Err(format!(
-            "the result has more than {MAX_JSON_DEPTH} levels of nesting"
-        ));
-    }
-    let bytes = result.to_string().len();
-    if bytes > MAX_JSON_BYTES {
-        return Err(format!(
-            "the result has {bytes} bytes of JSON; the maximum is {MAX_JSON_BYTES}"
-        ));
-    }
-    Ok(())
-}
+/// Maximum size of a payload or result, in bytes of JSON.
+pub const MAX_JSON_BYTES: usize = 512 << 10;
 
 /// Status of a command: `pending`, `sent`, `acknowledged`, and finally `completed`, `failed`, `cancelled` or `expired`.
 /// The status never moves backwards within a run; a retry starts a new run.
@@ -115,7 +84,7 @@ pub struct CreateCommand {
     /// Session that the action applies to. Required for the three session actions; must be placed on this agent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session_id: Option<SessionName>,
-    /// Parameters of the action: custom JSON of up to 64 KiB. It must not have a field `sessionId`, in which the cluster tells
+    /// Parameters of the action: custom JSON of up to 512 KiB, which is passed on unchanged. It must not have a field `sessionId`, in which the cluster tells
     /// the agent the session.
     #[serde(default)]
     pub payload: Value,
@@ -141,7 +110,8 @@ impl CreateCommand {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
-pub struct Command {
+#[cfg_attr(feature = "openapi", schema(bound = ""))]
+pub struct Command<Json = Value> {
     /// Id of the command.
     pub command_id: CommandId,
     /// Agent that executes the command.
@@ -151,7 +121,8 @@ pub struct Command {
     /// Action, such as `start_session`.
     pub action: String,
     /// Parameters of the action.
-    pub payload: Value,
+    #[cfg_attr(feature = "openapi", schema(value_type = Value))]
+    pub payload: Json,
     /// User who has sent it; `null` unless its action is a custom one.
     #[serde(default)]
     pub sender: Option<UserName>,
@@ -173,8 +144,10 @@ pub struct Command {
     /// Time at which the status became final; `null` before.
     pub completed_at: Option<Time>,
     /// Result reported by the agent as custom JSON; `null` unless the command is `completed`.
-    pub result: Value,
-    /// True if `payload` and `result` were removed to free memory, and are `null` for that reason.
+    #[cfg_attr(feature = "openapi", schema(value_type = Value))]
+    pub result: Json,
+    /// True if `payload` and `result` were removed, and are `null` for that reason: to free memory, or because the result was too
+    /// large. Then `error` says so.
     #[serde(default)]
     pub trimmed: bool,
 }
@@ -183,9 +156,11 @@ pub struct Command {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
-pub struct CommandList {
+#[cfg_attr(feature = "openapi", schema(bound = ""))]
+pub struct CommandList<Json = Value> {
     /// Commands on this page, oldest first.
-    pub commands: Vec<Command>,
+    #[cfg_attr(feature = "openapi", schema(value_type = Vec<Command>))]
+    pub commands: Vec<Command<Json>>,
     /// Number of matching commands on all pages.
     pub total: u64,
     /// Value of `cursor` for the next page; absent on the last page.

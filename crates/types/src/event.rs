@@ -1,6 +1,7 @@
 //! Events of `GET /events` and of the watch streams: one per change of a record, in the order of the Raft log.
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::agent::Agent;
 use crate::auth::User;
@@ -15,7 +16,8 @@ use crate::{Revision, Time};
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
-pub struct Event {
+#[cfg_attr(feature = "openapi", schema(bound = ""))]
+pub struct Event<Json = Value> {
     /// Id `REVISION.N`: event number N of the revision, starting at 0. Send it as `Last-Event-ID` to continue a stream
     /// after this event.
     pub id: String,
@@ -36,7 +38,8 @@ pub struct Event {
     /// Record after the change, in the format of its `GET` request; `null` if it was deleted. Fields that are not
     /// replicated are `null`, and fields that depend on other records are missing (`activeSessions` of agents, `role`
     /// of tokens).
-    pub record: serde_json::Value,
+    #[cfg_attr(feature = "openapi", schema(value_type = Value))]
+    pub record: Json,
 }
 
 /// Typed content of an [`Event`]: the record after the change.

@@ -19,6 +19,7 @@ mod health_check;
 pub mod home;
 pub mod id;
 pub mod image;
+pub mod json_text;
 pub mod keys;
 pub mod lease;
 pub mod lenient;

@@ -85,6 +85,52 @@ async fn node_stops_on_full_disk_and_returns_with_more_space() {
     folder.close().unwrap();
 }
 
+/// Regression: a node with a quarter of its disk free stopped for a snapshot that it did not need.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn snapshot_that_does_not_fit_stops_no_node() {
+    let folder = tempfile::Builder::new().prefix("regent-test-").tempdir().unwrap();
+    // The log of a new cluster does not fill its own disk, so only the snapshots get a small one.
+    let mut dev = Dev::start_in(folder, &["--nodes", "1"]);
+    dev.kill_node(0);
+    let snapshots = dev.file.nodes[0].data.join("snapshots");
+    std::fs::remove_dir(&snapshots).unwrap();
+    let mount = Tmpfs::mount(&snapshots, 256 << 10);
+    dev.restart_node(0);
+    serves(&dev, 0).await;
+
+    let client = dev.client();
+    let send = async || {
+        let random: String = (0..10_000)
+            .map(|_| format!("{:x}", rand::random::<u64>()))
+            .collect();
+        let command = json!({ "action": "keep", "payload": random });
+        dev.api(0).post("agents/away/commands", command).await.is(202);
+    };
+    dev.api(0).agent(json!({ "agentId": "away" })).await;
+    for _ in 0..5 {
+        send().await;
+    }
+    let lacks_room = async || {
+        let problems = client.cluster().await.unwrap().problems;
+        problems
+            .iter()
+            .any(|problem| problem.code == "snapshot_lacks_room")
+    };
+    eventually("the request for room", || async {
+        lacks_room().await.then_some(())
+    })
+    .await;
+    send().await;
+
+    mount.grow(MORE_ROOM);
+    eventually("a snapshot", || async { (!lacks_room().await).then_some(()) }).await;
+    assert_ne!(std::fs::read_dir(&snapshots).unwrap().count(), 0);
+    let folder = dev.end(Signal::TERM);
+    drop(mount);
+    folder.close().unwrap();
+}
+
 /// Waits until the node with the small disk serves requests or has stopped.
 async fn serves_or_ended(dev: &Dev) {
     eventually("service or end of the node on the full disk", || async {

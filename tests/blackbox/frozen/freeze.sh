@@ -81,6 +81,7 @@ node 2 second --join "$REGENT_URL" --join-token-file join --session-domain local
 second=$!
 await cluster '[.members[] | select(.voter)] | length == 2'
 
+write PUT cluster/budget '{"budget": "3Gi"}'
 write PUT cluster/default-quota '{"sessions": 30, "cpu": "32", "memory": "32Gi", "disk": "1Ti", "gpu": 4}'
 write POST users '{"username": "alice", "password": "frozen-password", "role": "user",
     "quota": {"sessions": 20, "cpu": "16", "memory": "16Gi"}}'
@@ -196,6 +197,10 @@ write PUT lease-prefixes/jobs%2F '{"users": ["admin", "alice"], "agents": ["work
 write POST leases/jobs%2Fnightly/acquire '{"holder": "first", "ttlMs": 3600000}'
 api POST leases/jobs%2Fnightly/acquire '{"holder": "second", "ttlMs": 60000, "waitMs": 60000}' >/dev/null 2>&1 &
 await leases/jobs%2Fnightly '.candidates | length == 1'
+# Deleting an agent trims its commands.
+write POST agents/register '{"agentId": "deleted"}'
+write POST agents/deleted/commands "$(jq -n '{action: "trimmed", payload: ("x" * 1000)}')"
+write DELETE agents/deleted
 write POST agents/worker/commands '{"action": "unknown"}'
 await "commands/$(jq -r .commandId response)" '.status == "failed"'
 

@@ -58,7 +58,7 @@ class AsyncAgent:
     def on(self, action: str) -> Callable[[H], H]:
         """Decorates the handler of an action. It may take five minutes, but must not block the event loop.
 
-        It returns the result: up to 64 KiB of JSON. An exception, or any other result, fails only this command.
+        It returns the result: up to 512 KiB of JSON. An exception, or a result that is no JSON, fails the command.
         """
 
         def register(handler: H) -> H:

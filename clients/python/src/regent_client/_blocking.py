@@ -156,7 +156,7 @@ class Agent(_Wrapper[AsyncAgent]):
     def on(self, action: str) -> Callable[[H], H]:
         """Decorates the handler of an action. It runs in a thread of its own, and may take five minutes.
 
-        It returns the result: up to 64 KiB of JSON. An exception, or any other result, fails only this command.
+        It returns the result: up to 512 KiB of JSON. An exception, or a result that is no JSON, fails the command.
         """
 
         def register(handler: H) -> H:

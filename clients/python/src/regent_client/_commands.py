@@ -41,7 +41,7 @@ class AsyncCommands:
         session: str | None = None,
         expires_in: float | None = None,
     ) -> str:
-        """Queues a command, and returns its id. `payload` is up to 64 KiB of JSON."""
+        """Queues a command, and returns its id. `payload` is up to 512 KiB of JSON."""
         expiry = None if expires_in is None else f"{round(expires_in * 1000)}ms"
         body = {"action": action, "payload": payload, "sessionId": session, "expiresIn": expiry}
         record: CommandRecord = await self._transport.call("POST", route("agents", agent, "commands"), body)

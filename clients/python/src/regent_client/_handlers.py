@@ -15,7 +15,7 @@ from ._guard import Guard, boot_ms
 from ._leadership import MAX_SLEEP_MS
 from ._transport import log
 
-MAX_RESULT_BYTES = 64 << 10
+MAX_RESULT_BYTES = 512 << 10
 MAX_RESULT_DEPTH = 100
 # Characters of an error that are sent. The cluster stores no more.
 MAX_ERROR_CHARS = 2_000
@@ -100,17 +100,24 @@ class Runs:
         try:
             result = await handler(AsyncCommand(frame, self._guard, self._ended))
             return "complete", {**run, "result": _checked(result)}
+        except _TooLargeError as reason:
+            # The handler has done its work. A node that does not know `omitted` stores the note.
+            return "complete", {**run, "omitted": str(reason), "result": {"omitted": str(reason)}}
         except BaseException as exception:
             log.warning("command %s failed", frame["commandId"], exc_info=True)
             error = "".join(traceback.format_exception_only(exception)).strip()
             return "failed", {**run, "error": error[:MAX_ERROR_CHARS].encode(errors="replace").decode()}
 
 
+class _TooLargeError(Exception):
+    """A result has too many bytes or levels."""
+
+
 def _checked(result: object) -> Any:
     """Returns a copy of a result that the cluster can read and store, or raises the reason why it cannot."""
     encoded = json.dumps(result, allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode()
     if len(encoded) > MAX_RESULT_BYTES:
-        raise ValueError(f"the result has {len(encoded)} bytes of JSON; the maximum is {MAX_RESULT_BYTES}")
+        raise _TooLargeError(f"the result has {len(encoded)} bytes of JSON; the maximum is {MAX_RESULT_BYTES}")
     copy = json.loads(encoded)
     _check_values(copy, MAX_RESULT_DEPTH)
     return copy
@@ -121,6 +128,6 @@ def _check_values(value: object, levels: int) -> None:
         raise ValueError("the result has an integer of more than 64 bits; return it as a string")
     if isinstance(value, dict | list):
         if levels == 0:
-            raise ValueError(f"the result has more than {MAX_RESULT_DEPTH} levels of nesting")
+            raise _TooLargeError(f"the result has more than {MAX_RESULT_DEPTH} levels of nesting")
         for element in value.values() if isinstance(value, dict) else value:
             _check_values(element, levels - 1)

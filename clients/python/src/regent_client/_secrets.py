@@ -15,7 +15,7 @@ class AsyncSecrets:
         self._transport = transport
 
     async def set(self, name: str, value: str, *, scope: Scope = "user") -> SecretRecord:
-        """Creates a secret of up to 8 KiB, or replaces its value. Sessions get it at their next start.
+        """Creates a secret of up to 64 KiB, or replaces its value. Sessions get it at their next start.
 
         A value of one line loses the line breaks after it, as on the command line.
         """

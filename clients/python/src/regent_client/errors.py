@@ -58,14 +58,15 @@ class ActionFailed(RegentError):
 
 
 class ResultRemoved(RegentError):
-    """A command has completed, but the cluster has removed its result to free memory."""
+    """A command has completed, but its result was too large, or was removed to free memory."""
 
     def __init__(self, record: CommandRecord) -> None:
         super().__init__(record)
         self.record = record
 
     def __str__(self) -> str:
-        return f"command {self.record['commandId']} has completed, but its result was removed to free memory"
+        why = self.record["error"] or "its result was removed to free memory"
+        return f"command {self.record['commandId']} has completed, but {why}"
 
 
 class ApiError(RegentError):

@@ -16,6 +16,7 @@ use regent_runtime::{Exit, Observed, ObservedState, StartId};
 pub(crate) fn outcome(key: RunKey, outcome: Outcome) -> AgentFrame {
     match outcome {
         Outcome::Completed { result } => AgentFrame::Complete(Complete {
+            omitted: None,
             command_id: key.command,
             run: Some(key.run),
             result,

@@ -4,16 +4,22 @@ mod add;
 mod browser_access;
 pub mod keys;
 
+use std::cmp::Reverse;
+
 use anyhow::Context as _;
 use clap::Subcommand;
 use regent_client::Client;
 use regent_types::auth::{PatchQuota, Quota};
-use regent_types::cluster::{Cluster, ClusterProblem, Member, Severity};
-use regent_types::{NodeId, StoreId};
+use regent_types::cluster::{Budget, Cluster, ClusterProblem, Member, Severity};
+use regent_types::{Memory, NodeId, StoreId};
 
 use super::quota::QuotaArgs;
 use crate::linux_only::LinuxOnly;
 use crate::output::{self, Format, or_dash};
+
+const BUDGET_HELP: &str = "\
+At the budget, the cluster refuses requests that add to its records. It deletes none, and deletions,
+leases, logins and reports still work. Give each node 1.4 times the budget, plus 500 MiB.";
 
 const REMOVE_HELP: &str = "\
 The node ID of a removed member cannot be used again. Fails if the remaining members would have
@@ -42,6 +48,12 @@ pub(crate) enum Command {
     /// Manage the names and the certificate under which browsers reach the cluster.
     #[command(subcommand)]
     BrowserAccess(browser_access::Command),
+    /// Show or change the memory that all records may take on each node.
+    #[command(after_help = BUDGET_HELP)]
+    Budget {
+        /// New budget, such as 6Gi.
+        size: Option<Memory>,
+    },
     /// Print a link that opens the web console as an admin, once and within an hour.
     ConsoleLink,
     /// Show or change the limits of users who have the role `user` and none of their own. Limits that you do not name stay.
@@ -162,6 +174,12 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 .context("the nodes of this cluster do not issue their own certificates")?;
             keys::print(format, "certificate", &ca.certificate)
         }
+        Command::Budget { size } => {
+            if let Some(size) = size {
+                client.set_budget(size).await?;
+            }
+            show_budget(&client.budget().await?, format)
+        }
         Command::RotateKeys => keys::rotate(client, format).await,
         Command::DefaultQuota { quota, none } => {
             let patch = PatchQuota::from(quota);
@@ -225,6 +243,19 @@ pub async fn remove(client: &Client, id: NodeId) -> anyhow::Result<Cluster> {
         shown = messages;
         tokio::time::sleep(REMOVE_INTERVAL).await;
     }
+}
+
+fn show_budget(budget: &Budget, format: Format) -> anyhow::Result<()> {
+    output::record(format, budget, &["BUDGET", "USED", "LARGEST TABLES"], |budget| {
+        let mut tables: Vec<_> = budget.tables.iter().collect();
+        tables.sort_by_key(|(_, size)| Reverse(size.0));
+        let largest = tables.iter().take(3).map(|(noun, size)| format!("{noun} {size}"));
+        vec![
+            budget.budget.to_string(),
+            budget.used.to_string(),
+            largest.collect::<Vec<_>>().join(", "),
+        ]
+    })
 }
 
 fn show_quota(quota: &Quota, format: Format) -> anyhow::Result<()> {

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _};
-use regent_types::command::check_result;
+use regent_types::command::MAX_JSON_BYTES;
 use regent_types::frame::{AgentFrame, CommandFrame, Complete, FailedFrame};
+use regent_types::json_text;
 use regent_types::{CommandId, FencingToken, UserName};
 use serde_json::Value;
 use tokio::sync::watch;
@@ -113,7 +114,7 @@ impl<'a> Runs<'a> {
                 .catch_unwind()
                 .await;
             let result = match called {
-                Ok(Ok(result)) => check_result(&result).map(|()| result),
+                Ok(Ok(result)) => Ok(result),
                 Ok(Err(error)) => Err(error.to_string()),
                 Err(panic) => Err(format!("the handler panicked: {}", message_of(&*panic))),
             };
@@ -143,11 +144,19 @@ impl Drop for Runs<'_> {
 
 fn outcome((command_id, run): RunKey, result: Result<Value, String>) -> AgentFrame {
     match result {
-        Ok(result) => AgentFrame::Complete(Complete {
-            command_id,
-            run: Some(run),
-            result,
-        }),
+        Ok(result) => {
+            let refusal = json_text::check(&result.to_string(), MAX_JSON_BYTES).err();
+            let omitted = refusal.map(|why| format!("the result {why}"));
+            AgentFrame::Complete(Complete {
+                command_id,
+                run: Some(run),
+                // A node that does not know `omitted` stores this note.
+                result: omitted
+                    .as_ref()
+                    .map_or(result, |why| serde_json::json!({ "omitted": why })),
+                omitted,
+            })
+        }
         Err(error) => {
             tracing::warn!(command = %command_id, error, "command failed");
             let error = error.chars().take(MAX_ERROR_CHARS).collect();

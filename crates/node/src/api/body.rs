@@ -1,6 +1,5 @@
 //! Reads and parses JSON request bodies of bounded size. Errors name the path of the invalid field.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -9,14 +8,14 @@ use axum::extract::ConnectInfo;
 use axum::http::{HeaderMap, Request, header};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
-use parking_lot::Mutex;
 use regent_raft::counted_address;
 use regent_types::save::MAX_FILE_BYTES;
-use regent_types::{Code, Principal, Problem};
+use regent_types::{Code, Principal, Problem, json_text};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::allowance::Allowance;
 use super::error::{ApiError, Result};
 use crate::trusted_proxies::TrustedProxies;
 
@@ -40,17 +39,7 @@ static FILES: Budget = Budget::new(MAX_FILE_BYTES as usize, 128 << 20, 1 << 30);
 /// Limits the bytes of unfinished bodies. A body that arrives in one piece needs none, so logins work while it is used up.
 struct Budget {
     per_body: usize,
-    per_sender: usize,
-    total: usize,
-    /// Bytes of all senders, and of each.
-    held: Mutex<(usize, BTreeMap<String, usize>)>,
-}
-
-/// The received part of a body. Counts against a budget until it is dropped.
-struct Unfinished<'a> {
-    budget: &'a Budget,
-    sender: String,
-    bytes: Vec<u8>,
+    unfinished: Allowance,
 }
 
 /// Reads the whole body of a user or agent.
@@ -85,12 +74,9 @@ pub async fn read_anonymous<T: Serialize + DeserializeOwned>(
 
 impl Budget {
     const fn new(per_body: usize, per_sender: usize, total: usize) -> Self {
-        let held = Mutex::new((0, BTreeMap::new()));
         Self {
             per_body,
-            per_sender,
-            total,
-            held,
+            unfinished: Allowance::new(per_sender, total),
         }
     }
 
@@ -123,28 +109,31 @@ impl Budget {
                 format!("failed to receive the body: {error}"),
             )
         };
-        let mut start = Unfinished {
-            budget: self,
-            sender: String::new(),
-            bytes: Vec::new(),
-        };
+        let mut start = Vec::new();
+        let mut held = None;
         let mut last = Bytes::new();
         while let Some(frame) = body.frame().await {
             let piece = frame.map_err(failed)?.into_data().unwrap_or_default();
-            if start.bytes.len() + piece.len() > self.per_body {
+            if start.len() + piece.len() > self.per_body {
                 return Err(self.too_large());
             }
             if body.is_end_stream() {
                 last = piece;
                 break;
             }
-            start.sender = sender();
-            start.append(&piece)?;
+            let held = held.get_or_insert_with(|| self.unfinished.open(sender()));
+            if !held.grow(piece.len()) {
+                return Err(ApiError::busy(
+                    "too many request bodies are unfinished; try again",
+                    1,
+                ));
+            }
+            start.extend_from_slice(&piece);
         }
-        Ok(if start.bytes.is_empty() {
+        Ok(if start.is_empty() {
             last
         } else {
-            [&start.bytes[..], &last[..]].concat().into()
+            [&start[..], &last[..]].concat().into()
         })
     }
 
@@ -153,38 +142,6 @@ impl Budget {
             Code::TooLarge,
             format!("a body may have at most {} bytes", self.per_body),
         )
-    }
-}
-
-impl Unfinished<'_> {
-    fn append(&mut self, piece: &[u8]) -> Result<()> {
-        let (all, by_sender) = &mut *self.budget.held.lock();
-        let own = by_sender.get(&self.sender).copied().unwrap_or_default() + piece.len();
-        if own > self.budget.per_sender || *all + piece.len() > self.budget.total {
-            return Err(ApiError::busy(
-                "too many request bodies are unfinished; try again",
-                1,
-            ));
-        }
-        if own > 0 {
-            by_sender.insert(self.sender.clone(), own);
-        }
-        *all += piece.len();
-        self.bytes.extend_from_slice(piece);
-        Ok(())
-    }
-}
-
-impl Drop for Unfinished<'_> {
-    fn drop(&mut self) {
-        let size = self.bytes.len();
-        if size > 0 {
-            let (all, by_sender) = &mut *self.budget.held.lock();
-            *all -= size;
-            if let Some(own) = by_sender.remove(&self.sender).filter(|own| *own > size) {
-                by_sender.insert(self.sender.clone(), own - size);
-            }
-        }
     }
 }
 
@@ -220,6 +177,20 @@ pub fn parse<T: Serialize + DeserializeOwned>(headers: &HeaderMap, body: &[u8]) 
         return Err(not_an_array(field.trim_start_matches('.')));
     }
     Ok(value)
+}
+
+/// Parses a body except for one field of arbitrary JSON, which is `null` in the result. Returns the unchecked text of that field.
+pub fn parse_except<'a, T: Serialize + DeserializeOwned>(
+    headers: &HeaderMap,
+    body: &'a [u8],
+    field: &str,
+) -> Result<(T, &'a str)> {
+    let text = str::from_utf8(body).unwrap_or_default();
+    let Some((_, value)) = json_text::members(text).find(|(key, _)| key == field) else {
+        return Ok((parse(headers, body)?, "null"));
+    };
+    let rest = [&text[..value.start], "null", &text[value.end..]].concat();
+    Ok((parse(headers, rest.as_bytes())?, &text[value]))
 }
 
 fn not_an_array(field: &str) -> ApiError {
@@ -359,7 +330,10 @@ mod tests {
         let complete = budget.read(&headers, Body::from("complete"), String::new);
         assert_eq!(complete.await.unwrap(), "complete");
         drop(open);
-        assert_eq!(*budget.held.lock(), (0, BTreeMap::new()));
+        assert_eq!(
+            *budget.unfinished.held.lock(),
+            (0, std::collections::BTreeMap::new())
+        );
     }
 
     #[test]

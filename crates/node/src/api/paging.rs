@@ -16,7 +16,7 @@ const DEFAULT_LIMIT: usize = 100;
 /// Maximum page size, which bounds the cost of one response.
 pub(crate) const MAX_LIMIT: usize = 1_000;
 /// Bytes of stored texts, such as payloads, at which a page ends before its limit.
-const MAX_PAGE_BYTES: usize = 2 << 20;
+const MAX_PAGE_BYTES: u64 = 2 << 20;
 /// Maximum length of a key in bytes. The longest key is a lease name: 200 characters of up to four bytes.
 const MAX_KEY_BYTES: usize = 1_024;
 
@@ -114,26 +114,13 @@ impl Page {
     /// Returns the page, the total number of records, and the cursor of the next page.
     ///
     /// `records` returns the records with the given keys, sorted by key.
+    /// They are not counted if `count` is known. The page ends with the record at which their `bytes` reach 2 MiB.
     pub fn take<'a, T, K, I>(
-        &'a self,
-        records: impl FnOnce(Keys<'a>) -> I,
-        key: K,
-    ) -> (Vec<T>, u64, Option<String>)
-    where
-        I: Iterator<Item = T>,
-        K: Fn(&T) -> String,
-    {
-        self.take_large(None, records, key, |_| 0)
-    }
-
-    /// Like [`Page::take`], for large tables and records. It does not count them if `count` is known, and the page ends with the
-    /// record at which their `bytes` reach 2 MiB.
-    pub fn take_large<'a, T, K, I>(
         &'a self,
         count: Option<usize>,
         records: impl FnOnce(Keys<'a>) -> I,
         key: K,
-        bytes: impl Fn(&T) -> usize,
+        bytes: impl Fn(&T) -> u64,
     ) -> (Vec<T>, u64, Option<String>)
     where
         I: Iterator<Item = T>,
@@ -204,7 +191,12 @@ mod tests {
     }
 
     fn take(page: &Page, names: &BTreeSet<String>) -> (Vec<String>, u64, Option<String>) {
-        page.take(|keys| names.range::<str, _>(keys).cloned(), String::clone)
+        page.take(
+            None,
+            |keys| names.range::<str, _>(keys).cloned(),
+            String::clone,
+            |_| 0,
+        )
     }
 
     #[test]
@@ -232,7 +224,7 @@ mod tests {
         for (bytes, expected) in [(MAX_PAGE_BYTES / 4, 4), (MAX_PAGE_BYTES + 1, 1)] {
             let page = Page::new("numbers", None, None).unwrap();
             let records = |keys| all.range::<str, _>(keys);
-            let (found, total, next) = page.take_large(None, records, |name| (*name).clone(), |_| bytes);
+            let (found, total, next) = page.take(None, records, |name| (*name).clone(), |_| bytes);
             assert_eq!((found.len(), total), (expected, 10));
             let (rest, ..) = take(&Page::new("numbers", None, next.as_deref()).unwrap(), &all);
             assert_eq!(rest.len(), 10 - expected);

@@ -1,5 +1,6 @@
 //! Validates the properties of an agent, which arrive in a request or in its `hello`.
 
+use regent_state::limits::MAX_METADATA;
 use regent_state::operation::RegisterAgent;
 use regent_state::record;
 use regent_types::agent as api;
@@ -11,8 +12,8 @@ use super::validate;
 /// Shared folders of one agent. Each of its events lists them.
 const MAX_FOLDERS: usize = 128;
 
-/// Converts a registration, or returns the error of its first invalid field.
-pub fn parse(body: api::RegisterAgent) -> Result<RegisterAgent> {
+/// Converts a registration, or returns the error of its first invalid field. `metadata` is the text of that field.
+pub fn parse(body: api::RegisterAgent, metadata: &str) -> Result<RegisterAgent> {
     validate::word("platform", &body.platform)?;
     validate::word("region", &body.region)?;
     validate::labels("labels", &body.labels)?;
@@ -33,7 +34,7 @@ pub fn parse(body: api::RegisterAgent) -> Result<RegisterAgent> {
     }
     Ok(RegisterAgent {
         capacity: validate::capacity(&body.capacity)?,
-        metadata: validate::json("metadata", &body.metadata)?,
+        metadata: validate::json("metadata", metadata, MAX_METADATA)?,
         capabilities: capabilities(body.capabilities.unwrap_or_default(), body.folders),
         id: body.agent_id,
         platform: body.platform,

@@ -3,13 +3,12 @@
 use axum::body::Body;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use regent_types::Revision;
+use bytes::Bytes;
+use regent_types::{Principal, Revision, json_text};
 use serde::Serialize;
 
-use super::error::{ApiError, set_index};
-
-/// Initial buffer size in bytes, which fits most records.
-const INITIAL_CAPACITY: usize = 1_024;
+use super::allowance;
+use super::error::{ApiError, Result, set_index};
 
 /// Sets the headers of a streamed response. The first one disables the buffering of nginx, which would delay
 /// events.
@@ -30,12 +29,29 @@ pub fn json<T: Serialize>(status: StatusCode, revision: Revision, body: &T) -> R
 
 /// Creates a JSON response that does not describe the replicated state.
 pub fn json_without_revision<T: Serialize>(status: StatusCode, body: &T) -> Response {
-    let mut text = Vec::with_capacity(INITIAL_CAPACITY);
-    if let Err(error) = serde_json::to_writer(&mut text, body) {
+    respond(status, serialize(body).map(Bytes::from))
+}
+
+/// Creates the response to a read, or refuses it if the caller has too many bytes of others unread.
+pub(crate) fn read<T: Serialize>(caller: &Principal, revision: Revision, body: &T) -> Response {
+    let body = serialize(body).and_then(|text| allowance::unread_body(caller, text));
+    let mut response = respond(StatusCode::OK, body);
+    set_index(&mut response, revision);
+    response
+}
+
+fn serialize(body: &impl Serialize) -> Result<String> {
+    json_text::to_string(body).map_err(|error| {
         tracing::error!(%error, "failed to serialize a response");
-        return ApiError::internal("failed to serialize the response").into_response();
-    }
-    let mut response = Body::from(text).into_response();
+        ApiError::internal("failed to serialize the response")
+    })
+}
+
+fn respond(status: StatusCode, body: Result<Bytes>) -> Response {
+    let mut response = match body {
+        Ok(body) => Body::from(body).into_response(),
+        Err(error) => return error.into_response(),
+    };
     *response.status_mut() = status;
     response
         .headers_mut()
@@ -43,9 +59,13 @@ pub fn json_without_revision<T: Serialize>(status: StatusCode, body: &T) -> Resp
     response
 }
 
-/// Creates a response with one record. Its `ETag` is the revision of its last change.
+/// Creates a response with one record.
 pub fn record<T: Serialize>(status: StatusCode, revision: Revision, changed: Revision, body: &T) -> Response {
-    let mut response = json(status, revision, body);
+    with_tag(json(status, revision, body), changed)
+}
+
+/// Sets the `ETag` of a record, which is the revision of its last change.
+pub(crate) fn with_tag(mut response: Response, changed: Revision) -> Response {
     if let Ok(tag) = HeaderValue::from_str(&format!("\"{changed}\"")) {
         response.headers_mut().insert(header::ETAG, tag);
     }

@@ -6,11 +6,10 @@
 use std::collections::BTreeMap;
 
 use regent_state::record::{self, Capacity, Quota, Role};
-use regent_types::command::{MAX_JSON_BYTES, MAX_JSON_DEPTH, is_shallow};
 use regent_types::duration::HumanDuration;
+use regent_types::json_text;
 use regent_types::session::{Placement, Resources};
 use regent_types::{agent, auth};
-use serde_json::Value;
 
 use super::error::{ApiError, Result};
 
@@ -191,24 +190,12 @@ fn amount(field: &str, amount: Option<u64>, min: u64, max: u64) -> Result<Option
 }
 
 /// Validates arbitrary JSON and returns the text to store. Null becomes an empty text.
-pub fn json(field: &str, value: &Value) -> Result<String> {
-    if value.is_null() {
+pub fn json(field: &str, text: &str, max_bytes: usize) -> Result<String> {
+    if text == "null" {
         return Ok(String::new());
     }
-    if !is_shallow(value) {
-        return Err(ApiError::field(
-            field,
-            format!("must have at most {MAX_JSON_DEPTH} levels of nesting"),
-        ));
-    }
-    let text = value.to_string();
-    if text.len() > MAX_JSON_BYTES {
-        return Err(ApiError::field(
-            field,
-            format!("must have at most {MAX_JSON_BYTES} bytes of JSON"),
-        ));
-    }
-    Ok(text)
+    json_text::check(text, max_bytes).map_err(|message| ApiError::field(field, message))?;
+    Ok(text.to_owned())
 }
 
 #[cfg(test)]
@@ -216,17 +203,6 @@ mod tests {
     use regent_types::{Cpu, Memory};
 
     use super::*;
-
-    /// A deeply nested payload made lists of commands and events unreadable, and the agent ignored its frame.
-    #[test]
-    fn too_deeply_nested_json_is_rejected() {
-        let nested =
-            |levels: usize| (0..levels).fold(serde_json::json!(1), |inner, _| serde_json::json!([inner]));
-        let kept = json("payload", &nested(MAX_JSON_DEPTH)).unwrap();
-        let shown = format!(r#"{{"type":"command","payload":{{"payload":{kept}}}}}"#);
-        assert!(serde_json::from_str::<Value>(&shown).is_ok());
-        assert!(json("payload", &nested(MAX_JSON_DEPTH + 1)).is_err());
-    }
 
     #[test]
     fn tags_are_validated() {

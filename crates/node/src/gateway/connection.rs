@@ -25,6 +25,7 @@ use regent_types::frame::{
     AgentFrame, CLOSE_SUPERSEDED, Empty, Envelope, FrameError, Hello, MAX_BOOTS, Members, PROTOCOL, Reason,
     ServerFrame, Welcome,
 };
+use regent_types::json_text;
 use regent_types::{CommandId, Epoch, FencingToken, LeaseName, ReplicaName, Revision, Time, stream};
 
 pub(super) use self::effects::{ConnectionParams, Effect, JoinRequest, JoinResult, Protocol};
@@ -223,7 +224,7 @@ impl Connection {
         };
         self.malformed = 0;
         match (&self.phase, frame) {
-            (ConnectionPhase::AwaitingHello { .. }, Some(AgentFrame::Hello(hello))) => self.join(hello),
+            (ConnectionPhase::AwaitingHello { .. }, Some(AgentFrame::Hello(hello))) => self.join(hello, text),
             (ConnectionPhase::AwaitingHello { .. }, None) if self.params.expects_hello => {}
             (ConnectionPhase::AwaitingHello { .. }, _) if self.params.expects_hello => self.close(
                 CLOSE_POLICY,
@@ -238,11 +239,11 @@ impl Connection {
                 Some(AgentFrame::Hello(hello)),
             ) => {
                 tracing::info!("agent sent hello after it was treated as a v2 agent; joining again");
-                self.join(hello);
+                self.join(hello, text);
             }
             // A replica that was granted the lease sends `hello` again, with its sessions, to take over.
             (ConnectionPhase::Joined { .. }, Some(AgentFrame::Hello(hello))) if self.is_replica() => {
-                self.join(hello);
+                self.join(hello, text);
             }
             (
                 &ConnectionPhase::Joined {
@@ -260,8 +261,13 @@ impl Connection {
                     }
                     frame => frame,
                 };
-                if let Some(frame) = frame {
-                    self.on_frame(frame, epoch, token, (now, wall), state);
+                match frame {
+                    Some(AgentFrame::Complete(complete)) if is_custom(state, &complete.command_id) => {
+                        let result = payload_member(text, "result").unwrap_or("null");
+                        self.on_custom_result(complete, result, epoch, state);
+                    }
+                    Some(frame) => self.on_frame(frame, epoch, token, (now, wall), state),
+                    None => {}
                 }
             }
             // `wants_frames` prevents reading in these phases.
@@ -313,7 +319,7 @@ impl Connection {
         }
     }
 
-    fn join(&mut self, hello: Hello) {
+    fn join(&mut self, hello: Hello, frame: &str) {
         if hello.runtime_id.len() > MAX_RUNTIME_ID {
             let reason = format!(
                 "runtimeId has {} bytes; the maximum is {MAX_RUNTIME_ID}",
@@ -323,7 +329,11 @@ impl Connection {
         }
         let registration = match hello
             .registration
-            .map(|body| registration::parse(*body))
+            .map(|body| {
+                let registration = payload_member(frame, "registration");
+                let metadata = registration.and_then(|text| json_text::member(text, "metadata"));
+                registration::parse(*body, metadata.unwrap_or("null"))
+            })
             .transpose()
         {
             Ok(registration) => registration.map(Box::new),
@@ -702,3 +712,15 @@ impl Connection {
 
 #[cfg(test)]
 mod tests;
+
+/// Returns the text of a field of a frame. Its place is that of [`Envelope::payload`].
+fn payload_member<'a>(frame: &'a str, field: &str) -> Option<&'a str> {
+    let payload = json_text::member(frame, "payload").filter(|text| *text != "null");
+    json_text::member(payload.unwrap_or(frame), field)
+}
+
+fn is_custom(state: &State, id: &CommandId) -> bool {
+    state
+        .command(id)
+        .is_some_and(|command| command.custom().is_some())
+}

@@ -7,11 +7,11 @@ use regent_state::record::{Action, Command, Payload, Session};
 use regent_types::duration::HumanDuration;
 use regent_types::frame::{RemoveHome, SessionTarget, StartSession, StopSession, WakeSession};
 use regent_types::session::Resources;
-use regent_types::{Cpu, HomeId, Memory};
+use regent_types::{Cpu, HomeId, Memory, json_text};
 use serde_json::{Map, Value, json};
 
-/// Returns the payload of a command.
-pub fn of(state: &State, command: &Command) -> Value {
+/// Returns the payload of a command as JSON text.
+pub fn of(state: &State, command: &Command) -> String {
     let (text, home_id) = match &command.payload {
         Payload::None | Payload::MeasureHome(_) => ("", None),
         Payload::Custom(custom) | Payload::Trimmed(custom) => (&*custom.json, None),
@@ -56,7 +56,7 @@ pub fn of(state: &State, command: &Command) -> Value {
     {
         payload["user"] = json!(session.user);
     }
-    payload
+    payload.to_string()
 }
 
 fn start(
@@ -149,18 +149,23 @@ fn wake(state: &State, target: SessionTarget, session: &Session) -> WakeSession 
 }
 
 /// Returns the payload of a custom action, with the fields of its session.
-fn custom(payload: &str, target: Option<&SessionTarget>) -> Value {
-    let mut fields = match serde_json::from_str(payload) {
-        Ok(Value::Object(fields)) => fields,
-        Ok(Value::Null) | Err(_) => Map::new(),
-        // A custom action may take a list or a string.
-        Ok(other) if target.is_none() => return other,
-        Ok(other) => Map::from_iter([("payload".to_owned(), other)]),
+pub(super) fn custom(payload: &str, target: Option<&SessionTarget>) -> String {
+    let payload = if payload.is_empty() { "{}" } else { payload };
+    let Some(target) = target else {
+        return payload.to_owned();
     };
-    if let Value::Object(target) = json!(target) {
-        fields.extend(target);
+    let own = json!(target);
+    let mut fields = Vec::new();
+    if payload.starts_with('{') {
+        let members = json_text::members(payload).filter(|(key, _)| own.get(key).is_none());
+        fields.extend(members.map(|(key, value)| format!("{}:{}", json!(key), &payload[value])));
+    } else {
+        // A custom action may take a list or a string.
+        fields.push(format!(r#""payload":{payload}"#));
     }
-    fields.into()
+    let own = own.as_object().into_iter().flatten();
+    fields.extend(own.map(|(key, value)| format!("{}:{value}", json!(key))));
+    format!("{{{}}}", fields.join(","))
 }
 
 #[cfg(test)]

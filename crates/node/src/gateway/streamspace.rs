@@ -7,10 +7,11 @@
 
 use std::collections::BTreeMap;
 
+use regent_state::limits::MAX_METADATA;
 use regent_state::record::Action;
 use regent_types::CommandId;
-use regent_types::command::is_shallow;
 use regent_types::frame::{Envelope, FrameError};
+use regent_types::json_text;
 use regent_types::session::SessionState;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -81,17 +82,14 @@ fn state(name: &str) -> SessionState {
 }
 
 /// Returns a `command` frame. These agents delete a volume only with a stop.
-pub(super) fn command(id: &CommandId, action: &Action, payload: &Value) -> String {
+pub(super) fn command(id: &CommandId, action: &Action, payload: &str) -> String {
     let action = if *action == Action::RemoveHome {
         &Action::StopSession
     } else {
         action
     };
-    json!({
-        "type": "command",
-        "payload": { "commandId": id, "action": action.as_str(), "payload": payload },
-    })
-    .to_string()
+    let (id, action) = (json!(id), json!(action.as_str()));
+    format!(r#"{{"payload":{{"action":{action},"commandId":{id},"payload":{payload}}},"type":"command"}}"#)
 }
 
 /// Returns whether the error means that an earlier attempt has already carried out the command.
@@ -122,8 +120,9 @@ pub(super) fn is_home(error: &str) -> bool {
 pub(super) fn metadata(result: &Value) -> Option<String> {
     let fields = ["podName", "podIP", "container"];
     let found = fields.iter().filter_map(|name| Some((*name, result.get(name)?)));
-    let found: BTreeMap<_, _> = found.filter(|(_, value)| is_shallow(value)).collect();
-    (!found.is_empty()).then(|| json!(found).to_string())
+    let found: BTreeMap<_, _> = found.collect();
+    let text = json!(found).to_string();
+    (!found.is_empty() && json_text::check(&text, MAX_METADATA).is_ok()).then_some(text)
 }
 
 #[cfg(test)]
@@ -174,7 +173,7 @@ mod tests {
     #[test]
     fn streamspace_fault_3_command_has_no_timestamp() {
         let id = CommandId::new("cmd-1").unwrap();
-        let frame = command(&id, &Action::StopSession, &json!({"sessionId": "a"}));
+        let frame = command(&id, &Action::StopSession, r#"{"sessionId":"a"}"#);
         assert_eq!(
             frame,
             r#"{"payload":{"action":"stop_session","commandId":"cmd-1","payload":{"sessionId":"a"}},"type":"command"}"#

@@ -69,6 +69,10 @@ codes! {
     AccountsUnconfirmed, "accounts_unconfirmed", "cluster", Error, NONE,
         "repeat the deletions of users, the new passwords and the lower roles since the backup; then run \
          `regent cluster confirm-accounts`";
+    BudgetReached, "budget_reached", "cluster", Error, NONE,
+        "delete records of that table; or give all nodes more memory, and raise `regent cluster budget`";
+    BudgetLow, "budget_low", "cluster", Warning, NONE,
+        "delete records of that table; or give all nodes more memory, and raise `regent cluster budget`";
     FoldersDiffer, "folders_differ", "cluster", Warning, NONE,
         "mount the same storage on these agents, or give the folders different names";
     TwoVoters, "two_voters", "cluster", Error, MAINTENANCE,
@@ -105,6 +109,8 @@ codes! {
         "raise `--election-timeout` on all nodes to four times the round trip";
     DiskLow, "disk_low", "node", Error, NONE,
         "free some space outside of the data folder, or enlarge the disk";
+    SnapshotLacksRoom, "snapshot_lacks_room", "node", Error, NONE,
+        "free some space outside of the data folder, or enlarge the disk; without snapshots, the log grows until the node stops";
     OpenFilesLow, "open_files_low", "node", Error, RESTART,
         "raise the limit of the node (`LimitNOFILE=`), or find the client that keeps connections open";
     CertificateExpiring, "certificate_expiring", "node", Error, NONE,

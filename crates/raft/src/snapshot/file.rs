@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use super::error::SnapshotError;
 use super::format::{self, BUFFER_BYTES, Header, read_file};
+use super::room::Sparing;
 use crate::offload::Offload;
 use crate::state::State;
 
@@ -153,7 +154,7 @@ impl IncomingSnapshot {
     /// Appends bytes to the file.
     pub(crate) async fn write(&mut self, bytes: Bytes) -> io::Result<()> {
         let file = self.file.clone();
-        self.offload.run(move || (&*file).write_all(&bytes)).await?
+        self.offload.run(move || Sparing(&file).write_all(&bytes)).await?
     }
 
     /// Syncs, reads and verifies the file. It keeps its temporary name until it is installed.

@@ -101,7 +101,7 @@ fn is_worthwhile(context: &NodeContext, raft: &Raft) -> bool {
     let view = context.published.load();
     let entries = view.applied_index.saturating_sub(snapshot_index(raft));
     let behind = entries.max(context.published.bytes_since_snapshot() / BYTES_PER_ENTRY);
-    behind >= MIN_ENTRIES.max(view.state.record_count() / (RECORDS_PER_ENTRY * WORTHWHILE_PART))
+    behind >= MIN_ENTRIES.max(view.state.snapshot_cost() / (RECORDS_PER_ENTRY * WORTHWHILE_PART))
 }
 
 /// Takes a snapshot and waits until it is complete. openraft ignores requests while it handles another one, so the request

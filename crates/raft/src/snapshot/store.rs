@@ -1,17 +1,20 @@
 //! The snapshot folder: writes and installs snapshots, and selects the one to restore at startup.
 
 use std::fs::{self, File};
-use std::io::BufWriter;
+use std::io::{BufWriter, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
+use tokio::time::Instant;
 use tracing::{error, info, warn};
 
 use super::error::SnapshotError;
 use super::file::{SnapshotFile, TEMPORARY_EXTENSION, TemporaryFile, snapshot_folder};
 use super::format::{self, BUFFER_BYTES, read_file};
+use super::room::{self, Sparing};
 use crate::config::{LogId, SnapshotMeta};
 use crate::offload::Offload;
 use crate::state::State;
@@ -22,6 +25,9 @@ const KEPT_SNAPSHOTS: usize = 2;
 const SNAPSHOT_EXTENSION: &str = "snapshot";
 /// File extension of damaged snapshots, which are kept for analysis until the next erasure.
 const DAMAGED_EXTENSION: &str = "damaged";
+/// Pause after a snapshot that did not fit.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
 /// Handle to the snapshot folder. Clones share it. All methods block.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotStore(Arc<SnapshotFolder>);
@@ -32,6 +38,8 @@ struct SnapshotFolder {
     /// The newest complete snapshot. The lock also serializes commits.
     current: Mutex<Option<(SnapshotMeta, SnapshotFile)>>,
     written: AtomicU64,
+    /// Time of the last attempt, if the disk had no room for it.
+    lacked_room_at: Mutex<Option<Instant>>,
     offload: Offload,
     /// An empty state, with the type of those in the snapshots.
     like: Arc<dyn State>,
@@ -64,6 +72,7 @@ impl SnapshotStore {
             folder,
             current: Mutex::new(None),
             written: AtomicU64::new(0),
+            lacked_room_at: Mutex::default(),
             offload,
             like,
         }));
@@ -158,14 +167,68 @@ impl SnapshotStore {
             .join(format!("written-{number}.{TEMPORARY_EXTENSION}"));
         let temporary = TemporaryFile(path.clone());
         let file = File::create(&path).map_err(failed(&path, "cannot create the snapshot"))?;
-        let mut output = BufWriter::with_capacity(BUFFER_BYTES, file);
+        let mut output = BufWriter::with_capacity(BUFFER_BYTES, Sparing(&file));
         format::write(&mut output, state, meta).map_err(failed(&path, "cannot write the snapshot"))?;
-        let file = output
+        output
             .into_inner()
             .map_err(|error| failed(&path, "cannot write the snapshot")(error.into_error()))?;
         file.sync_all()
             .map_err(failed(&path, "cannot sync the snapshot"))?;
         self.commit(&temporary.0, meta)
+    }
+
+    /// Like [`Self::write`]. If the disk has no room, returns the snapshot so far, which openraft ignores. An error would stop the node.
+    pub(crate) fn write_if_it_fits(
+        &self,
+        state: &dyn State,
+        meta: SnapshotMeta,
+    ) -> Result<(SnapshotMeta, SnapshotFile), SnapshotError> {
+        match self.write(state, &meta) {
+            Err(SnapshotError::Io { source, .. })
+                if matches!(source.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) =>
+            {
+                if self.0.lacked_room_at.lock().replace(Instant::now()).is_none() {
+                    error!(error = %source, "failed to write a snapshot; the log grows until the disk has room for one");
+                }
+                let missing = || SnapshotFile::stored(self.0.folder.join(name(None)), self.0.offload);
+                Ok(self
+                    .newest()
+                    .unwrap_or_else(|| (SnapshotMeta::default(), missing())))
+            }
+            written => {
+                *self.0.lacked_room_at.lock() = None;
+                Ok((meta, written?))
+            }
+        }
+    }
+
+    /// Returns true shortly after a snapshot that did not fit.
+    pub(crate) fn is_pausing(&self) -> bool {
+        self.0
+            .lacked_room_at
+            .lock()
+            .is_some_and(|at| at.elapsed() < RETRY_DELAY)
+    }
+
+    /// Describes the problem if the last snapshot did not fit, or if two of the size of the newest one would not.
+    pub(crate) fn lack_of_room(&self) -> Option<String> {
+        let disk = rustix::fs::statvfs(&self.0.folder)
+            .ok()
+            .filter(|disk| disk.f_blocks > 0)?;
+        let available = room::available(&disk);
+        let size = self.newest().and_then(|(_, file)| fs::metadata(file.path()).ok());
+        let size = size.map_or(0, |metadata| metadata.len());
+        let cause = if self.0.lacked_room_at.lock().is_some() {
+            "the last one did not fit".to_owned()
+        } else if available < 2 * size {
+            format!("the last one has {} MiB", size.div_ceil(1 << 20))
+        } else {
+            return None;
+        };
+        Some(format!(
+            "its disk has {} MiB left for snapshots, and {cause}",
+            available >> 20
+        ))
     }
 
     /// Verifies a received snapshot and makes it the newest one. It is durable when this returns.
@@ -222,9 +285,9 @@ impl SnapshotStore {
         let copy = newest.path().with_extension(format!("copy.{SNAPSHOT_EXTENSION}"));
         // `fs::copy` could share the blocks of the two files.
         let write = || {
-            let mut output = File::create(&temporary.0)?;
+            let output = File::create(&temporary.0)?;
             let mut input = std::io::BufReader::with_capacity(BUFFER_BYTES, File::open(newest.path())?);
-            std::io::copy(&mut input as &mut dyn std::io::Read, &mut output)?;
+            std::io::copy(&mut input as &mut dyn std::io::Read, &mut Sparing(&output))?;
             output.sync_all()?;
             fs::rename(&temporary.0, &copy)
         };

@@ -21,8 +21,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::events::record;
 use crate::events::view::parse_event_id;
-use crate::view_in_event;
 
 /// Interval between batches. The state keeps the events of several seconds at the highest rate.
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
@@ -231,7 +231,7 @@ fn open(path: &Path) -> io::Result<File> {
 }
 
 fn line(id: EventId, event: &Event, state: &State) -> Value {
-    let mut record = view_in_event(&event.record, state);
+    let mut record = record::view(&event.record, state).map_or(Value::Null, |record| record.fields.into());
     if let Some(spec) = record.pointer_mut("/manifest/spec") {
         record = spec.take();
     }

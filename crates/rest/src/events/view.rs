@@ -4,14 +4,19 @@ use regent_state::{Event, EventId, State};
 use regent_types::{LeaseName, Time};
 use serde_json::{Value, json};
 
-use crate::{leases, view_in_event};
+use super::record::{self, EventRecord};
+use crate::leases;
 
 /// Converts an event. The result is the same on every node, whatever revision it has applied.
-pub(crate) fn event(id: EventId, event: &Event, state: &State) -> regent_types::event::Event {
+pub(crate) fn event<'a>(
+    id: EventId,
+    event: &'a Event,
+    state: &State,
+) -> regent_types::event::Event<Option<EventRecord<'a>>> {
     let record = if event.kind.is_removal() {
-        Value::Null
+        None
     } else {
-        view_in_event(&event.record, state)
+        record::view(&event.record, state)
     };
     regent_types::event::Event {
         by: event.actor.clone(),

@@ -8,7 +8,7 @@ use regent_node::api::paging::{Keys, PageQuery};
 use regent_node::api::query::{Name, NoQuery, Query};
 use regent_node::api::response;
 use regent_node::request::{ReadRequest, WriteRequest};
-use regent_state::{Operation, Permission, record};
+use regent_state::{Operation, Permission, Record as _, record};
 use regent_types::{LeaseName, Principal, lease as api};
 
 /// List lease prefixes
@@ -23,7 +23,12 @@ pub(crate) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
     snapshot.authorize(Permission::ListLeasePrefixes)?;
     let prefixes = snapshot.state().lease_prefixes();
     let records = |keys: Keys<'_>| prefixes.range::<_, str>(keys).map(|(_, prefix)| prefix);
-    let (records, total, next_cursor) = page.take(records, |prefix| prefix.name.to_string());
+    let (records, total, next_cursor) = page.take(
+        None,
+        records,
+        |prefix| prefix.name.to_string(),
+        |prefix| prefix.memory(),
+    );
     let body = api::LeasePrefixList {
         prefixes: records.into_iter().map(|prefix| view(prefix)).collect(),
         total,

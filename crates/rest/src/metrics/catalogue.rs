@@ -417,6 +417,18 @@ pub(super) const METRICS: &[(&str, Kind, &[&str], &str)] = &[
         "Sessions in the state of this node",
     ),
     (
+        "regent_records_bytes",
+        Gauge,
+        &[],
+        "Estimated memory of all records",
+    ),
+    (
+        "regent_records_budget_bytes",
+        Gauge,
+        &[],
+        "Budget of the records, from which growth is refused",
+    ),
+    (
         "regent_agents",
         Gauge,
         &["status"],

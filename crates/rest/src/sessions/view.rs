@@ -8,9 +8,8 @@ use regent_types::duration::HumanDuration;
 use regent_types::session::{self as api, SessionState};
 use regent_types::template::{AppProtocol, Manifest, ManifestPort};
 use regent_types::{Cpu, Memory, Time};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
-use crate::stored_json;
 use crate::users::names;
 
 /// Converts a session, without its address for browsers. `last_activity` is in Unix milliseconds.
@@ -161,7 +160,7 @@ pub(crate) fn for_guest(full: api::Session) -> api::Session {
         reason: String::new(),
         size: None,
         tags: Vec::new(),
-        metadata: stored_json::object(""),
+        metadata: Map::new().into(),
         last_output: None,
         shared_with: api::SharedWith::default(),
         program: None,
@@ -281,7 +280,8 @@ fn exit(exit: record::Exit) -> api::SessionExit {
 
 /// Returns the metadata from the agent, with the address of the session inside its runtime.
 fn session_metadata(record: &record::Session) -> Value {
-    let mut metadata = stored_json::object(&record.metadata);
+    let stored = serde_json::from_str::<Option<Value>>(&record.metadata).unwrap_or_default();
+    let mut metadata = stored.unwrap_or_else(|| Map::new().into());
     if let (Some(metadata), Some(address)) = (metadata.as_object_mut(), &record.url) {
         metadata.insert("address".to_owned(), address.as_str().into());
     }

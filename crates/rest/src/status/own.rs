@@ -30,6 +30,10 @@ pub(super) fn check(monitor: &Monitor) {
     // A simulated node must not depend on its process.
     if monitor.api.options().memory.is_none() {
         problems.set(ProblemCode::OpenFilesLow, lack_of_descriptors());
+        problems.set(
+            ProblemCode::SnapshotLacksRoom,
+            monitor.node().lack_of_snapshot_room(),
+        );
     }
 }
 

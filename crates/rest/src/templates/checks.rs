@@ -130,7 +130,11 @@ fn check_pod(spec: &api::ManifestSpec) -> Result<()> {
                 "takes only the objects `metadata` and `spec`, as a pod has them",
             ));
         }
-        validate::json("spec.podTemplate", value)?;
+        validate::json(
+            "spec.podTemplate",
+            &value.to_string(),
+            regent_state::limits::MAX_MANIFEST,
+        )?;
     }
     Ok(())
 }

@@ -7,6 +7,7 @@ mod access_lists;
 mod accounts;
 mod agent_token;
 mod agents;
+mod bytes;
 mod console;
 mod events;
 mod issuer;

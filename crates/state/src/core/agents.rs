@@ -209,7 +209,9 @@ pub(crate) fn delete(txn: &mut Txn<'_>, id: &AgentId, force: bool) -> Applied {
     txn.authorize(Permission::DeleteAgent)?;
     let agent = find(txn, id)?;
     reactions::check_agent_deletion(txn.state(), &agent, force)?;
-    reactions::agent_lost(txn, agent);
+    if !reactions::agent_lost(txn, agent) {
+        return Ok(Outcome::Unfinished);
+    }
     leases::end_with_agent(txn, id);
     leases::remove_owner(txn, &Principal::Agent(id.clone()), "its agent was deleted");
     let agent = find(txn, id)?;

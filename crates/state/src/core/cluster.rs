@@ -18,6 +18,7 @@ use crate::store::tables::{AnyRecord, EventKind};
 use crate::txn::Txn;
 
 pub(crate) mod browser_access;
+pub(crate) mod budget;
 pub(crate) mod keys;
 pub(crate) mod quotas;
 pub(crate) mod record;
@@ -105,6 +106,7 @@ pub(crate) fn init(txn: &mut Txn<'_>, op: &InitCluster) -> Applied {
         awaiting_keyring: BTreeSet::new(),
         browser_access: None,
         default_quota: Quota::default(),
+        budget: None,
     });
     if let Some(token) = &op.token {
         tokens::insert_for_admin(txn, &op.admin, token, "the first admin token");

@@ -89,6 +89,14 @@ pub(crate) fn size<T: Serialize + ?Sized>(value: &T) -> u64 {
         .expect("the highest level has all fields and variants")
 }
 
+/// Like [`size`], but each number counts with its full width.
+pub(crate) fn fixed_size<T: Serialize + ?Sized>(value: &T) -> u64 {
+    at_level(u32::MAX, || {
+        options().with_fixint_encoding().serialized_size(value)
+    })
+    .expect("the highest level has all fields and variants")
+}
+
 fn options() -> impl Options {
     bincode::DefaultOptions::new()
 }

@@ -7,6 +7,8 @@ use regent_types::{Principal, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::codec;
+use super::record::OVERHEAD;
+use crate::limits::HISTORY_PART;
 use crate::outcome::Applied;
 use crate::time::Timestamp;
 
@@ -92,10 +94,18 @@ impl RecordedResults {
     }
 
     /// Returns the next key to delete if this user or agent, or the cluster, has too many.
-    pub(crate) fn beyond_limits(&self, of: Option<&Principal>) -> Option<[u8; 16]> {
+    pub(crate) fn beyond_limits(&self, of: Option<&Principal>, budget: u64) -> Option<[u8; 16]> {
         of.and_then(|of| self.by_principal.get(of))
             .and_then(|keys| keys.oldest_beyond(MAX_RECORDED_EACH, MAX_RECORDED_BYTES_EACH))
-            .or_else(|| self.all.oldest_beyond(MAX_RECORDED, MAX_RECORDED_BYTES))
+            .or_else(|| {
+                self.all
+                    .oldest_beyond(MAX_RECORDED, MAX_RECORDED_BYTES.min(budget / HISTORY_PART))
+            })
+    }
+
+    /// Estimates their memory. A result that shares its record with a table counts too, because it outlives that record.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.all.bytes + OVERHEAD * self.by_key.len() as u64
     }
 }
 

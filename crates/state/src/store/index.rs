@@ -8,7 +8,7 @@
 
 mod discarded;
 pub(crate) mod load;
-mod texts;
+pub(crate) mod texts;
 
 use std::sync::Arc;
 
@@ -24,6 +24,7 @@ use regent_types::{
 use self::discarded::Discarded;
 use self::load::Load;
 use self::texts::Texts;
+use super::tables::{RecordKind, Stored};
 use crate::record::{
     Agent, ApiToken, Candidate, Command, CommandState, Home, Lease, Origin, OriginPosition, Saves, Session,
     SessionTimer, Subject, Timestamp,
@@ -56,6 +57,8 @@ const LAST: QueuePosition = (Revision(u64::MAX), u32::MAX);
 /// All indexes. Sessions are ordered by the given time where there is one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Indexes {
+    /// Sum of [`Record::memory`](super::record::Record::memory) in each table.
+    pub(crate) bytes: [u64; RecordKind::ALL.len()],
     pub(crate) by_agent: OrdMap<AgentId, OrdMap<SessionName, SessionSummary>>,
     pub(crate) by_user: OrdMap<UserId, OrdSet<SessionName>>,
     /// Sessions that do not run. There is no set of those that run, because they usually are the majority.
@@ -74,9 +77,7 @@ pub(crate) struct Indexes {
     pub(crate) ended_sessions: OrdSet<(Timestamp, SessionName)>,
     /// Like `ended_sessions`, per user, and without those that have files.
     pub(crate) ended_of_user: OrdMap<UserId, OrdSet<(Timestamp, SessionName)>>,
-    /// Sum of [`Session::bytes`].
-    pub(crate) session_bytes: u64,
-    /// Like `session_bytes`, per user.
+    /// Sum of [`Session::bytes`] per user.
     pub(crate) session_bytes_of_user: OrdMap<UserId, u64>,
     pub(crate) origins_of_user: OrdMap<UserId, OrdSet<OriginPosition>>,
     /// Open commands.
@@ -305,9 +306,13 @@ impl Indexes {
         }
     }
 
+    pub(crate) fn change_bytes<R: Stored>(&mut self, old: Option<&R>, new: Option<&R>) {
+        let sum = &mut self.bytes[R::KIND as usize];
+        *sum = *sum + new.map_or(0, R::memory) - old.map_or(0, R::memory);
+    }
+
     fn change_session_bytes(&mut self, session: &SessionKeys<'_>, change: fn(u64, u64) -> u64) {
         let Some(user) = session.user else { return };
-        self.session_bytes = change(self.session_bytes, session.bytes);
         let of_user = self.session_bytes_of_user.entry(user).or_default();
         *of_user = change(*of_user, session.bytes);
         if *of_user == 0 {

@@ -120,7 +120,8 @@ macro_rules! tables {
         }
 
         impl RecordKind {
-            pub(crate) const ALL: &[Self] = &[$(Self::$kind),*];
+            /// All tables, in the order of the list.
+            pub const ALL: &[Self] = &[$(Self::$kind),*];
 
             /// Returns the word for a record of this table in messages.
             pub fn noun(self) -> &'static str {
@@ -330,6 +331,8 @@ event_kinds! {
     SecretDeleted = "secret.deleted" removal,
     #[serde(serialize_with = "Since::<3>::unit_variant")]
     ClusterAccountsConfirmed = "cluster.accounts_confirmed",
+    #[serde(serialize_with = "Since::<3>::unit_variant")]
+    ClusterBudgetSet = "cluster.budget_set",
 }
 
 impl AnyRecord {
@@ -402,6 +405,7 @@ impl Tables {
     /// Creates or replaces a record and updates the indexes. Returns the previous record.
     pub(crate) fn insert<R: Writable>(&mut self, record: &Arc<R>, indexes: &mut Indexes) -> Option<Arc<R>> {
         let old = R::table_mut(self).insert(record.key(), record.clone());
+        indexes.change_bytes(old.as_deref(), Some(&**record));
         R::index(indexes, old.as_deref(), Some(record));
         old
     }
@@ -409,6 +413,7 @@ impl Tables {
     /// Deletes a record and updates the indexes.
     pub(crate) fn remove<R: Writable>(&mut self, key: &R::Key, indexes: &mut Indexes) -> Option<Arc<R>> {
         let old = R::table_mut(self).remove(key)?;
+        indexes.change_bytes(Some(&*old), None);
         R::index(indexes, Some(&old), None);
         Some(old)
     }

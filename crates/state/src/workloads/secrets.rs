@@ -10,7 +10,7 @@ use std::sync::Arc;
 use regent_types::SecretName;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{MAX_SECRET_BYTES, MAX_SECRETS, MAX_SECRETS_EACH};
+use crate::limits::{MAX_SECRET_BYTES, MAX_SECRET_BYTES_PER_START, MAX_SECRETS, MAX_SECRETS_EACH};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::Permission;
 use crate::record::{Secret, SecretKey, SecretOwner, SecretReferences, SecretValue, Session, Template};
@@ -121,10 +121,21 @@ pub(crate) fn check_template(state: &State, references: &SecretReferences) -> Re
     Ok(())
 }
 
-/// Returns why a session cannot start: it would not get one of its secrets.
+/// Returns why a session cannot start: it would not get one of its secrets, or they are too large together.
 pub(crate) fn missing(state: &State, session: &Session) -> Option<String> {
-    let mut variables = state.secret_variables(session);
-    variables.find_map(|variable| variable.secret.err())
+    let mut bytes = 0;
+    for variable in state.secret_variables(session) {
+        match variable.secret {
+            Ok(secret) => bytes += secret.value.0.len(),
+            Err(why) => return Some(why),
+        }
+    }
+    (bytes > MAX_SECRET_BYTES_PER_START).then(|| {
+        format!(
+            "its secrets have more than {} KiB together; use fewer or smaller ones",
+            MAX_SECRET_BYTES_PER_START >> 10
+        )
+    })
 }
 
 /// Returns true if a start now would give a session the same values as its last one.

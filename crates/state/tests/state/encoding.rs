@@ -136,6 +136,7 @@ folder-ids dev3 ids=team:1
 confirm-accounts
 change-quota user=admin memory=1Gi
 delete-command c7
+budget 1Gi
 ";
 
 #[test]

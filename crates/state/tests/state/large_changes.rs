@@ -6,6 +6,7 @@
 //! cargo test --release -p regent-state --test state large_changes -- --ignored --nocapture
 //! ```
 
+use regent_state::limits::MAX_GIVEN_UP_AT_ONCE;
 use regent_state::{Caller, Draft, Meta, Operation, Request, State};
 use regent_types::{AgentId, LeaseName, NodeId};
 
@@ -140,4 +141,55 @@ fn full_agent(sessions: usize, kind: &str) -> World {
     world.step("agent b machine=m3");
     world.step("connect b boot=two");
     world
+}
+
+/// Regression: the loss of an agent with 5,000 sessions was one set of 50 MB, and held up all writes for seconds.
+#[test]
+#[ignore = "slow"]
+fn loss_of_an_agent_takes_turns_with_the_same_result() {
+    for kind in ["restore persistent", "replace", "persistent"] {
+        let mut start = full_agent(230, kind);
+        start.step("disconnect a");
+        start.step("advance 20m");
+        for step in ["lost a key=k", "delete-agent a force", "host-timeout a"] {
+            let mut at_once = World::on(&start);
+            at_once.is_unchecked = true;
+            assert!(
+                !at_once.step(step).contains("unfinished"),
+                "old nodes would not repeat it"
+            );
+
+            let mut world = World::on(&start);
+            world.is_unchecked = true;
+            world.step("raise-level 3");
+            let turns = (1..10).find(|_| {
+                let before = outcome(&world.state);
+                let is_unfinished = world.step(step).contains("unfinished");
+                let changed = outcome(&world.state)
+                    .into_iter()
+                    .zip(before)
+                    .filter(|(new, old)| new != old);
+                assert!(changed.count() <= MAX_GIVEN_UP_AT_ONCE, "{kind}, {step}");
+                world.state.check().unwrap();
+                !is_unfinished
+            });
+            assert!(turns.is_some(), "{kind}, {step}");
+            assert!(outcome(&world.state) == outcome(&at_once.state), "{kind}, {step}");
+        }
+    }
+}
+
+/// Describes each session and the saves of its home.
+fn outcome(state: &State) -> Vec<String> {
+    let describe = |session: &std::sync::Arc<regent_state::record::Session>| {
+        let saves = session.home.id().and_then(|id| state.saves(&id));
+        let saves = saves.map(|saves| (&saves.writer, saves.is_abandoned));
+        format!(
+            "{:?} {:?} {} {saves:?}",
+            session.state.kind(),
+            session.agent,
+            session.reason
+        )
+    };
+    state.sessions().values().map(describe).collect()
 }

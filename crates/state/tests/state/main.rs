@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "clippy.toml allows it only in test functions")]
 
 mod access_lists;
+mod budget;
 mod discarded;
 mod encoding;
 mod folders;

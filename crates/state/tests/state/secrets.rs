@@ -193,6 +193,21 @@ fn update_gives_the_new_value_of_a_locked_template() {
     assert_eq!(variables(&world), "SHARED=new");
 }
 
+/// The frame of the start would be larger than agents accept.
+#[test]
+fn secrets_of_one_start_are_limited_together() {
+    let mut world = world();
+    world.step(&format!(
+        "secret big user=alice as=alice value={}",
+        "x".repeat(MAX_SECRET_BYTES)
+    ));
+    play(
+        &mut world,
+        "create s user=alice as=alice secrets=A:big,B:big,C:big,D:big,E:key -> more than 256 KiB together
+         create s user=alice as=alice secrets=A:big,B:big,C:big,D:big -> session.created",
+    );
+}
+
 #[test]
 fn size_and_number_are_limited() {
     let mut world = world();

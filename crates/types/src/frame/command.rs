@@ -11,7 +11,7 @@ use crate::{
 /// Payload of `command`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct CommandFrame {
+pub struct CommandFrame<Json = Value> {
     /// Id of the command. Agents execute each pair of command id and run once.
     pub command_id: CommandId,
     /// Number of the run; a retry has a greater number.
@@ -19,7 +19,7 @@ pub struct CommandFrame {
     /// Action, such as `start_session`.
     pub action: String,
     /// [`StartSession`], [`StopSession`], [`RemoveHome`], a [`SessionTarget`], or any JSON for a custom action.
-    pub payload: Value,
+    pub payload: Json,
     /// Fencing token. The agent rejects the command if it has seen a greater token.
     pub token: FencingToken,
     /// Number of this delivery attempt, starting at 1.

@@ -7,8 +7,9 @@ use std::fmt;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-use super::{AgentFrame, ServerFrame};
+use super::{AgentFrame, CommandFrame, ServerFrame};
 use crate::Time;
+use crate::json_text::{self, JsonText};
 use crate::problem::cut;
 
 /// A frame from an agent whose payload is not parsed yet.
@@ -154,6 +155,18 @@ impl ServerFrame {
     }
 }
 
+impl CommandFrame<JsonText<'_>> {
+    /// Serializes the frame like [`ServerFrame::Command`].
+    pub fn to_text(&self, now: Time) -> String {
+        #[derive(Serialize)]
+        #[serde(tag = "type", rename = "command")]
+        struct Tagged<'a> {
+            payload: &'a CommandFrame<JsonText<'a>>,
+        }
+        with_timestamp(&Tagged { payload: self }, Some(now))
+    }
+}
+
 fn with_timestamp(frame: &impl Serialize, now: Option<Time>) -> String {
     #[derive(Serialize)]
     struct Stamped<'a, F> {
@@ -162,7 +175,7 @@ fn with_timestamp(frame: &impl Serialize, now: Option<Time>) -> String {
         #[serde(skip_serializing_if = "Option::is_none")]
         timestamp: Option<Time>,
     }
-    serde_json::to_string(&Stamped {
+    json_text::to_string(&Stamped {
         frame,
         timestamp: now,
     })

@@ -46,6 +46,9 @@ pub struct Complete {
     /// [`SessionReport`] if the program is not ready yet.
     #[serde(default)]
     pub result: Value,
+    /// Reason why the result of a custom action is missing, such as its size. The command counts as completed, and is trimmed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub omitted: Option<String>,
 }
 
 /// Payload of `failed`.

@@ -3,7 +3,8 @@
 
 use regent_state::record::{Command, CommandState};
 use regent_state::{AnyRecord, Applied, Outcome, State};
-use regent_types::frame::{CommandFrame, ServerFrame};
+use regent_types::frame::CommandFrame;
+use regent_types::json_text::JsonText;
 use regent_types::{CommandId, Epoch, FencingToken, Revision, Time};
 
 use super::{Connection, ConnectionPhase, DispatchState, Effect, Protocol};
@@ -94,12 +95,12 @@ impl Connection {
             command_id: command.id.clone(),
             run: command.run,
             action: command.action.as_str().to_owned(),
-            payload,
+            payload: JsonText(payload.into()),
             token: token.unwrap_or_default(),
             attempt: command.attempts,
             deadline: Some(command.action.timeout_ms()),
             sender: command.custom().map(|custom| custom.sender.clone()),
         };
-        self.send(&ServerFrame::Command(frame), wall);
+        self.effects.push(Effect::Send(frame.to_text(wall)));
     }
 }

@@ -12,16 +12,16 @@ use regent_state::operation::{
 };
 use regent_state::record::{self, Disk};
 use regent_state::{Operation, Outcome, Rejection, State, limits};
-use regent_types::command::{MAX_JSON_DEPTH, check_result, is_shallow};
+use regent_types::command::MAX_JSON_BYTES;
 use regent_types::frame::{
     AgentFrame, Complete, DiskReport, Exit, FailedFrame, HOME_BYTES, Heartbeat, HomeSize, Homes, Progress,
     ServerFrame, SessionReport, Software,
 };
 use regent_types::session::SessionState;
-use regent_types::{CommandId, Epoch, FencingToken, Time};
+use regent_types::{CommandId, Epoch, FencingToken, Time, json_text};
 use serde_json::Value;
 
-use super::{CLOSE_TRY_LATER, Connection, ConnectionPhase, Effect};
+use super::{CLOSE_TRY_LATER, Connection, ConnectionPhase, Effect, is_custom};
 use crate::gateway::report_queues::ReportSubject;
 
 /// Maximum length of the id of a shared folder, in bytes.
@@ -125,6 +125,40 @@ impl Connection {
         );
     }
 
+    /// Reports a completed custom action with the text of its result.
+    pub(super) fn on_custom_result(&mut self, complete: Complete, result: &str, epoch: Epoch, state: &State) {
+        let can_omit = state.feature_level() >= OutcomeDetails::OMITTED_LEVEL;
+        // An older leader would store a note in place of a larger result.
+        let max_bytes = if can_omit {
+            MAX_JSON_BYTES
+        } else {
+            limits::MAX_METADATA
+        };
+        let refusal = json_text::check(result, max_bytes).err();
+        let omitted = complete
+            .omitted
+            .or(refusal.map(|why| format!("the result {why}")));
+        if !can_omit && let Some(error) = omitted {
+            return self.on_failed(
+                FailedFrame::permanent(complete.command_id, complete.run, error),
+                epoch,
+                state,
+            );
+        }
+        let (subject, report) = self.command_report(complete.command_id, complete.run, epoch, state);
+        let completed = Operation::CommandCompleted {
+            report,
+            result: if omitted.is_some() { "null" } else { result }.to_owned(),
+            url: None,
+            metadata: None,
+            details: OutcomeDetails {
+                omitted: omitted.map(limits::cut),
+                ..OutcomeDetails::default()
+            },
+        };
+        self.report(subject, completed);
+    }
+
     /// Reports a completed command. `metadata` is that of the session if the result contains none.
     pub(super) fn on_complete(
         &mut self,
@@ -133,18 +167,10 @@ impl Connection {
         epoch: Epoch,
         state: &State,
     ) {
-        // The sender of a custom action needs the whole result. A session does not.
-        let is_custom = state
-            .command(&complete.command_id)
-            .is_some_and(|command| command.custom().is_some());
-        if is_custom && let Err(error) = check_result(&complete.result) {
-            return self.on_failed(
-                FailedFrame::permanent(complete.command_id, complete.run, error),
-                epoch,
-                state,
-            );
+        if is_custom(state, &complete.command_id) {
+            let result = complete.result.to_string();
+            return self.on_custom_result(complete, &result, epoch, state);
         }
-
         let measures_home = state
             .command(&complete.command_id)
             .is_some_and(|command| command.payload.measured_home().is_some());
@@ -436,13 +462,13 @@ fn http_url(url: &str) -> Option<String> {
     is_web.then(|| url.to_owned())
 }
 
-/// Returns the JSON text to store for a value from an agent. Deeply nested JSON is replaced by a note, because
-/// decoders could not read the lists that contain it.
+/// Returns the JSON text to store for a value from an agent. JSON that is too large or too deep is replaced by a note.
 fn stored_json(value: &Value) -> String {
-    if is_shallow(value) {
-        return value.to_string();
+    let text = value.to_string();
+    match json_text::check(&text, limits::MAX_METADATA) {
+        Ok(()) => text,
+        Err(why) => serde_json::json!({ "omitted": format!("it {why}") }).to_string(),
     }
-    serde_json::json!({ "omitted": format!("more than {MAX_JSON_DEPTH} levels") }).to_string()
 }
 
 /// Converts a session in `hello`.

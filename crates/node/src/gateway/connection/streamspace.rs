@@ -113,6 +113,7 @@ impl Connection {
             command_id: failed.command_id,
             run: failed.run,
             result: json!({ "message": failed.error }),
+            omitted: None,
         };
         self.on_complete(complete, None, epoch, state);
     }
@@ -142,8 +143,11 @@ impl Connection {
             delete_pvc: false,
             grace_ms: None,
         };
-        self.effects
-            .push(Effect::Send(v2::command(&id, &action, &json!(payload))));
+        self.effects.push(Effect::Send(v2::command(
+            &id,
+            &action,
+            &json!(payload).to_string(),
+        )));
         self.streamspace.sent(&id, Some(session));
         let repair = StartRepair {
             action,
@@ -168,6 +172,7 @@ impl Connection {
                     command_id: repair.start,
                     run: Some(repair.run),
                     result,
+                    omitted: None,
                 };
                 return self.on_streamspace_complete(complete, epoch, state);
             }

@@ -393,6 +393,22 @@ fn deeply_nested_result_fails_its_custom_action() {
 }
 
 #[test]
+fn payload_reaches_the_agent_unchanged() {
+    let target = regent_types::frame::SessionTarget {
+        session_id: "s".parse().unwrap(),
+        start_id: regent_types::StartId::default(),
+        generation: 1,
+    };
+    let text = r#"{"z": 1.50, "generation": 7}"#;
+    assert_eq!(crate::gateway::payload::custom(text, None), text);
+    let joined = crate::gateway::payload::custom(text, Some(&target));
+    assert!(
+        joined.starts_with(r#"{"z":1.50,"generation":1,"sessionId":"s","#),
+        "{joined}"
+    );
+}
+
+#[test]
 fn streamspace_fault_5_newer_connection_supersedes_older_one() {
     let mut world = World::new();
     let mut old = world.joined();

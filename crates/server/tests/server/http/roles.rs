@@ -197,6 +197,8 @@ POST /cluster/machines | needs a join token | {"name":"a","agentToken":"00000000
 POST /cluster/machines/check | needs a join token | {"name":"a","agentToken":"00000000000000000000000000000000"}
 GET /cluster/ca
 POST /cluster/rotate-keys
+GET /cluster/budget
+PUT /cluster/budget | | {"budget":"2Gi"}
 GET /cluster/default-quota
 PUT /cluster/default-quota | | {}
 PATCH /cluster/default-quota | | {}

@@ -33,6 +33,9 @@ pub struct Cluster {
     pub browser_access: Option<Box<BrowserAccess>>,
     /// Limits of users with the role `user`, as far as their own quota sets none.
     pub default_quota: Quota,
+    /// Budget of all records in bytes, if an admin has set one.
+    #[serde(with = "Since::<3>")]
+    pub budget: Option<u64>,
 }
 
 impl Record for Cluster {

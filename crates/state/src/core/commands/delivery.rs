@@ -12,10 +12,10 @@ use regent_types::level::Since;
 use regent_types::{AgentId, CommandId, Epoch, Revision};
 use serde::{Deserialize, Serialize};
 
-use super::{delete_if_stray, failure, finish, next_run};
+use super::{delete_if_stray, failure, finish, next_run, trim};
 use crate::limits::{
     ACK_TIMEOUT_MS, ACK_TIMEOUT_V2_MS, MAX_AUTOMATIC_RUNS, MAX_STOP_RUNS, MAX_UNANSWERED, WAIT_INTERVAL_MS,
-    backoff, bounded_json, cut, stop_backoff,
+    backoff, cut, stop_backoff,
 };
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
@@ -53,6 +53,14 @@ pub struct OutcomeDetails {
     /// Answer to [`Payload::MeasureHome`](crate::record::Payload::MeasureHome). 0 if the home was empty, and is deleted.
     #[serde(with = "Since::<3>")]
     pub home_bytes: Option<u64>,
+    /// Reason why the result of a custom action is missing.
+    #[serde(with = "Since::<3>")]
+    pub omitted: Option<String>,
+}
+
+impl OutcomeDetails {
+    /// Feature level from which [`Self::omitted`] can be set.
+    pub const OMITTED_LEVEL: u32 = trim::LEVEL;
 }
 
 /// Marks a command as sent. The gateway sends it once this was applied.
@@ -161,9 +169,9 @@ pub(crate) fn completed(
         return Ok(Outcome::Stale);
     };
     let now = txn.now();
-    let next = Command {
+    let mut next = Command {
         state: CommandState::Completed {
-            result: bounded_json(result.to_owned()).into(),
+            result: result.into(),
             at: now,
         },
         last_error: None,
@@ -171,6 +179,15 @@ pub(crate) fn completed(
         acknowledged_at: command.acknowledged_at.or(Some(now)),
         ..(*command).clone()
     };
+    if let Some(why) = details
+        .omitted
+        .as_deref()
+        .or_else(|| trim::refusal_of_result(txn.state(), result))
+        && let Some(trimmed) = trim::without_texts(&next)
+    {
+        next = trimmed;
+        next.last_error = Some(why.into());
+    }
     let command = txn.put(EventKind::CommandStatus, next);
     reactions::command_completed(txn, &command, url, metadata, details);
     delete_if_stray(txn, &command);

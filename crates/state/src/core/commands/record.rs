@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{
     CUSTOM_ACTION_TIMEOUT_MS, HIBERNATE_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS,
 };
-use crate::store::record::Record;
+use crate::store::record::{OVERHEAD, Record};
 use crate::time::{Correct, Correction, Deadline, Timestamp};
 
 /// A command. Each agent has a queue in the order of `seq`; commands of one session run strictly one after another.
@@ -160,6 +160,16 @@ impl Record for Command {
 
     fn subject(&self) -> String {
         self.id.to_string()
+    }
+
+    fn memory(&self) -> u64 {
+        let error = match &self.state {
+            CommandState::Failed { error: text, .. } | CommandState::Cancelled { reason: text, .. } => {
+                text.len()
+            }
+            _ => self.last_error.as_ref().map_or(0, |error| error.len()),
+        };
+        OVERHEAD + (size_of::<Self>() + self.text_bytes() + error) as u64
     }
 
     fn stamp(&mut self, _: Option<&Self>, revision: Revision, _: Timestamp) {

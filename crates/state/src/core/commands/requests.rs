@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use regent_types::command::MAX_JSON_BYTES;
 use regent_types::{AgentId, CommandId, Principal, SessionName};
 use serde::{Deserialize, Serialize};
 
 use super::{NewCommand, cancelled, finish, next_run, queue, trim};
 use crate::limits::{
-    MAX_ACTION, MAX_JSON, MAX_OPEN_COMMANDS_EACH, MAX_QUEUE, MAX_QUEUE_FOR_SENDERS, MAX_SENT_COMMANDS_EACH,
-    MAX_SPAN_MS,
+    MAX_ACTION, MAX_OPEN_COMMANDS_EACH, MAX_QUEUE, MAX_QUEUE_FOR_SENDERS, MAX_SENT_COMMANDS_EACH, MAX_SPAN_MS,
 };
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
@@ -40,10 +40,10 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateCommand) -> Applied {
         txn.authorize(Permission::SendSessionAction)?;
     }
     txn.state().require::<Agent>(&op.agent)?;
-    if op.payload.len() > MAX_JSON {
+    if op.payload.len() > MAX_JSON_BYTES {
         return Err(Rejection::invalid(
             "payload",
-            format!("larger than {MAX_JSON} bytes"),
+            format!("larger than {MAX_JSON_BYTES} bytes"),
         ));
     }
     if op.expires_ms.is_some_and(|ms| ms == 0 || ms > MAX_SPAN_MS) {

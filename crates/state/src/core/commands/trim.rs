@@ -8,16 +8,17 @@ use std::sync::Arc;
 use regent_types::{AgentId, CommandId};
 
 use crate::limits::{
-    MAX_COMMAND_BYTES, MAX_ENDED_COMMAND_BYTES, MAX_ENDED_COMMAND_BYTES_EACH, MAX_OPEN_COMMAND_BYTES_EACH,
-    MIN_RESULT_RETENTION_MS,
+    HISTORY_PART, MAX_ENDED_COMMAND_BYTES, MAX_ENDED_COMMAND_BYTES_EACH, MAX_OPEN_COMMAND_BYTES_EACH,
+    MIN_RESULT_RETENTION_MS, RESULT_RESERVE_PART,
 };
 use crate::outcome::Rejection;
 use crate::record::{Command, CommandState, CustomPayload, Payload, Timestamp};
 use crate::state::State;
+use crate::store::index::texts::SMALL_BYTES;
 use crate::txn::Txn;
 
 /// Feature level of [`Payload::Trimmed`].
-const LEVEL: u32 = 3;
+pub(super) const LEVEL: u32 = 3;
 
 /// Rejects a payload that is to be queued, unless it fits.
 pub(super) fn check_room(state: &State, payload: &CustomPayload) -> Result<(), Rejection> {
@@ -30,12 +31,6 @@ pub(super) fn check_room(state: &State, payload: &CustomPayload) -> Result<(), R
             MAX_OPEN_COMMAND_BYTES_EACH >> 20
         )));
     }
-    if texts.open.total + texts.ended.total + bytes > MAX_COMMAND_BYTES {
-        return Err(Rejection::Busy(format!(
-            "all commands together have {} MiB of payloads and results, which is the maximum; try again later, or cancel or delete some",
-            MAX_COMMAND_BYTES >> 20
-        )));
-    }
     Ok(())
 }
 
@@ -46,8 +41,9 @@ pub(crate) fn next(state: &State, now: Timestamp) -> Option<&CommandId> {
     }
     let texts = &state.index.texts;
     let mut share = MAX_ENDED_COMMAND_BYTES_EACH;
-    if texts.ended.total > MAX_ENDED_COMMAND_BYTES {
-        share = share.min(MAX_ENDED_COMMAND_BYTES / texts.ended.by_size.len() as u64);
+    let total = MAX_ENDED_COMMAND_BYTES.min(state.budget() / HISTORY_PART);
+    if texts.ended.total > total {
+        share = share.min(total / texts.ended.by_size.len() as u64);
     }
     let largest_first = texts.ended.by_size.iter().rev();
     largest_first
@@ -74,14 +70,28 @@ pub(crate) fn all_of(txn: &mut Txn<'_>, agent: &AgentId) {
     }
 }
 
+/// Returns why a result cannot be stored. It may take the records beyond their budget, but not without limit.
+pub(super) fn refusal_of_result(state: &State, result: &str) -> Option<&'static str> {
+    if result.len() <= SMALL_BYTES || state.feature_level() < LEVEL {
+        return None;
+    }
+    let limit = state
+        .budget()
+        .saturating_add(state.budget() / RESULT_RESERVE_PART);
+    (state.bytes() + result.len() as u64 > limit)
+        .then_some("the cluster is full, and had no room for the result")
+}
+
 /// Removes the payload and the result of an ended custom command. Its status stays, so this is no event.
 pub(crate) fn trim(txn: &mut Txn<'_>, id: &CommandId) {
-    let Some(command) = txn.state().command(id) else {
-        return;
-    };
-    let Some(custom) = command.custom() else {
-        return;
-    };
+    if let Some(trimmed) = txn.state().command(id).and_then(|command| without_texts(command)) {
+        txn.put_without_event(trimmed);
+    }
+}
+
+/// Returns `None` unless the action is a custom one.
+pub(super) fn without_texts(command: &Command) -> Option<Command> {
+    let custom = command.custom()?;
     let payload = CustomPayload {
         json: Box::default(),
         sender: custom.sender.clone(),
@@ -89,10 +99,10 @@ pub(crate) fn trim(txn: &mut Txn<'_>, id: &CommandId) {
     };
     let mut trimmed = Command {
         payload: Payload::Trimmed(Arc::new(payload)),
-        ..Command::clone(command)
+        ..command.clone()
     };
     if let CommandState::Completed { result, .. } = &mut trimmed.state {
         *result = Box::default();
     }
-    txn.put_without_event(trimmed);
+    Some(trimmed)
 }

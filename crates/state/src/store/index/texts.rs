@@ -7,7 +7,7 @@ use super::drop_from_set;
 use crate::record::{Command, Timestamp};
 
 /// Bytes of texts up to which a command does not count. Removing them would free less than the rest of its record.
-const SMALL_BYTES: usize = 256;
+pub(crate) const SMALL_BYTES: usize = 256;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Texts {

@@ -1,4 +1,4 @@
-//! Limits the number and the size of sessions, per user and in total.
+//! Limits the number of sessions, per user and in total, and their size per user.
 //!
 //! A new or larger session takes the place of those that ended first. It is rejected if sessions that are live or have
 //! files fill the limit.
@@ -7,7 +7,7 @@ use imbl::OrdSet;
 use regent_types::SessionName;
 
 use crate::limits::{
-    MAX_EVICTED, MAX_LIVE_EACH, MAX_SESSION_BYTES, MAX_SESSION_BYTES_EACH, MAX_SESSIONS, MAX_SESSIONS_EACH,
+    MAX_EVICTED, MAX_LIVE_EACH, MAX_SESSION_BYTES_EACH, MAX_SESSIONS, MAX_SESSIONS_EACH,
     SESSION_BYTES_PER_QUOTA,
 };
 use crate::outcome::Rejection;
@@ -64,12 +64,11 @@ pub(super) fn select(state: &State, session: &Session) -> Result<Vec<SessionName
 
     let needed = Room {
         record: adds_record && state.sessions().len() >= MAX_SESSIONS,
-        bytes: excess(index.session_bytes, MAX_SESSION_BYTES),
+        bytes: 0,
     };
     if !selection.free(Some(&index.ended_sessions), needed) {
         return Err(Rejection::Busy(format!(
-            "the cluster has its maximum of {MAX_SESSIONS} sessions or {MAX_SESSION_BYTES} bytes in them; delete some, \
-             or try again later"
+            "the cluster has its maximum of {MAX_SESSIONS} sessions; delete some, or try again later"
         )));
     }
     Ok(selection.names)

@@ -44,9 +44,9 @@ use crate::record::{
 };
 use crate::state::State;
 use crate::store::tables::EventKind;
-use crate::txn::Txn;
+use crate::txn::{Turn, Txn};
 use crate::workloads::homes::claim::{self, Claim};
-use crate::workloads::homes::saves::moves;
+use crate::workloads::homes::saves::{SavedHome, moves};
 
 /// Number of agents from which a majority of offline ones pauses replacements.
 const MIN_AGENTS_FOR_PAUSE: usize = 3;
@@ -77,13 +77,14 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
     }
 
     let reason = format!("agent {id} has been offline for its host timeout");
-    restore_elsewhere(txn, id, &reason, |state, session| {
+    let mut turn = Turn::new(txn);
+    restore_elsewhere(txn, id, &reason, &mut turn, |state, session| {
         is_restored_automatically(state, session) && !outwaits_host_timeout(state, session)
     });
 
     // Homes stop waiting for a final save if their sessions do. A session that was moving is on another agent already.
     let state = txn.state().clone();
-    moves::abandon(txn, id, |home| {
+    moves::abandon(txn, id, &mut turn, |home| {
         let Some(session) = &home.session else {
             return false;
         };
@@ -102,12 +103,22 @@ pub(crate) fn timed_out(txn: &mut Txn<'_>, id: &AgentId, changed: Revision) -> A
             && has_room_elsewhere(state, &session);
         let should_move = may_move_without_stop(state, &session) || can_start_elsewhere;
         // An exclusive session stays while its host lease lasts: a machine that still renews the lease is not lost.
-        if should_move && state.lease_of_copy(&session).is_none() && !outwaits_host_timeout(state, &session) {
+        if should_move
+            && state.lease_of_copy(&session).is_none()
+            && !outwaits_host_timeout(state, &session)
+            && turn.take()
+        {
             fail_commands_of(txn, &session, &reason);
             lifecycle::move_away(txn, &session, &reason);
         }
     }
 
+    if turn.is_over() {
+        // The timer fires again for a new revision of the agent.
+        let agent = Agent::clone(txn.state().require(id)?);
+        txn.put_without_event(agent);
+        return Ok(Outcome::Unfinished);
+    }
     let agent = mark_lost(txn, id);
     place_exclusive(txn, id, PreviousAgent::MayLeave);
     agent
@@ -145,10 +156,11 @@ fn restore_elsewhere(
     txn: &mut Txn<'_>,
     agent: &AgentId,
     reason: &str,
+    turn: &mut Turn,
     may_leave: fn(&State, &Session) -> bool,
 ) {
     for session in sessions_in(txn, agent, |state| !state.is_final()) {
-        if may_leave(txn.state(), &session) {
+        if !turn.is_over() && may_leave(txn.state(), &session) && turn.take() {
             leave_with_last_save(txn, &session, agent, reason);
         }
     }
@@ -215,6 +227,9 @@ pub(crate) fn declare_lost(txn: &mut Txn<'_>, id: &AgentId, powered_off: bool) -
         return Err(Rejection::WrongState(format!(
             "agent {id} is online; drain it to move its sessions, or wait until it is offline"
         )));
+    }
+    if give_up_some(txn, id, "was declared lost") {
+        return Ok(Outcome::Unfinished);
     }
     give_up(txn, id, "was declared lost");
     if powered_off && let Some(lease) = txn.state().host_lease(id).cloned() {
@@ -296,23 +311,56 @@ pub(crate) fn give_up(txn: &mut Txn<'_>, id: &AgentId, why: &str) {
 
     let reason = format!("agent {id} {why}");
     // The machine will not return, so a session waits for its stores, or takes an earlier save.
-    restore_elsewhere(txn, id, &reason, may_be_restored);
-    moves::abandon(txn, id, |_| true);
+    restore_elsewhere(txn, id, &reason, &mut Turn::endless(), may_be_restored);
+    moves::abandon(txn, id, &mut Turn::endless(), |_| true);
     revoke_lease(txn, id, &reason);
     for session in sessions_in(txn, id, |state| !state.is_final()) {
-        let is_stopped = session.state.sleep() == Some(Sleep::Stopped);
-        let can_sleep_on = is_stopped && Claim::of(txn.state(), &session).can_follow(txn.state());
-        if can_sleep_on || may_move_without_stop(txn.state(), &session) {
-            lifecycle::move_away(txn, &session, &reason);
-        } else {
-            lifecycle::end(txn, Session::clone(&session), EndCause::AgentLost, &reason);
-        }
+        move_or_end(txn, &session, &reason);
     }
 
     // Ending a session can queue the deletion of its home. Fail those commands, too: the deletions continue if the agent
     // connects again.
     let open = txn.state().queue(id).cloned().collect();
     fail_commands(txn, open, &format!("the agent {why}"));
+}
+
+/// Does a part of [`give_up`] if the agent has many sessions or homes, and returns true if so. Leaves the exclusive sessions, which
+/// depend on the agent's lease.
+pub(crate) fn give_up_some(txn: &mut Txn<'_>, id: &AgentId, why: &str) -> bool {
+    let mut sessions = sessions_in(txn, id, |state| !state.is_final());
+    sessions.retain(|session| !session.options.is_exclusive());
+    let is_idle = |home: &SavedHome| {
+        let session = home.session.as_ref();
+        session.is_none_or(|session| session.state.is_final() || session.agent.as_ref() != Some(id))
+    };
+    let mut turn = Turn::new(txn);
+    if !turn.fits(sessions.len()) {
+        let reason = format!("agent {id} {why}");
+        for session in sessions.iter().take_while(|_| turn.take()) {
+            fail_commands_of(txn, session, &format!("the agent {why}"));
+            if may_be_restored(txn.state(), session) {
+                leave_with_last_save(txn, session, id, &reason);
+                continue;
+            }
+            if let Some(home) = session.home.id() {
+                moves::abandon_home(txn, id, home);
+            }
+            move_or_end(txn, session, &reason);
+        }
+    } else if !turn.fits(moves::awaited_from(txn.state(), id).filter(is_idle).count()) {
+        moves::abandon(txn, id, &mut turn, is_idle);
+    }
+    turn.is_over()
+}
+
+fn move_or_end(txn: &mut Txn<'_>, session: &Session, reason: &str) {
+    let is_stopped = session.state.sleep() == Some(Sleep::Stopped);
+    let can_sleep_on = is_stopped && Claim::of(txn.state(), session).can_follow(txn.state());
+    if can_sleep_on || may_move_without_stop(txn.state(), session) {
+        lifecycle::move_away(txn, session, reason);
+    } else {
+        lifecycle::end(txn, session.clone(), EndCause::AgentLost, reason);
+    }
 }
 
 /// Sets or clears the drain deadline of the live sessions of an agent, and prepares their homes for the drain.

@@ -14,7 +14,8 @@ use super::reported::{ReportedSession, ReportedState};
 use super::{placement, restart};
 use crate::core::commands::{self, NewCommand};
 use crate::limits::{
-    HIBERNATE_TIMEOUT_MS, MAX_JSON, SEND_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS, cut, restart_backoff,
+    HIBERNATE_TIMEOUT_MS, MAX_METADATA, SEND_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS, cut,
+    restart_backoff,
 };
 use crate::policy::exclusion;
 use crate::record::{
@@ -176,7 +177,7 @@ pub(super) fn exited(
         history.last_output = report
             .last_output
             .clone()
-            .filter(|text| failed && text.len() <= MAX_JSON);
+            .filter(|text| failed && text.len() <= MAX_METADATA);
     }
 
     if restart::has_run_long(&session.state, txn.now()) {

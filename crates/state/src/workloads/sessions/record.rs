@@ -16,9 +16,9 @@ use regent_types::{
 use serde::{Deserialize, Serialize};
 
 use super::tags::Tags;
-use crate::limits::{MAX_JSON, cut};
+use crate::limits::{MAX_METADATA, cut};
 use crate::record::{Action, Manifest, Reservation, SessionHome, SessionOptions, Sleep};
-use crate::store::record::Record;
+use crate::store::record::{OVERHEAD, Record};
 use crate::time::{Correct, Correction, Deadline, Timestamp};
 use crate::usage::{Charge, Usage};
 
@@ -197,7 +197,7 @@ impl Session {
         if let Some(url) = url {
             session.url = (!url.is_empty()).then(|| cut(url.to_owned()).into());
         }
-        if let Some(metadata) = metadata.filter(|text| !text.is_empty() && text.len() <= MAX_JSON) {
+        if let Some(metadata) = metadata.filter(|text| !text.is_empty() && text.len() <= MAX_METADATA) {
             session.metadata = metadata.into();
         }
         session
@@ -213,6 +213,22 @@ impl Record for Session {
 
     fn subject(&self) -> String {
         self.name.to_string()
+    }
+
+    fn memory(&self) -> u64 {
+        let output = self
+            .history
+            .as_ref()
+            .and_then(|history| history.last_output.as_ref());
+        let texts = [
+            Some(&self.metadata),
+            Some(&self.reason),
+            self.url.as_ref(),
+            output,
+        ];
+        let texts: usize = texts.into_iter().flatten().map(|text| text.len()).sum();
+        // A session is in many indexes.
+        2 * OVERHEAD + (size_of::<Self>() + texts) as u64 + self.bytes()
     }
 
     fn stamp(&mut self, _: Option<&Self>, revision: Revision, now: Timestamp) {

@@ -32,6 +32,7 @@ fn outcome(outcome: &Outcome) -> String {
             None => format!("connected, epoch {epoch}, stands by"),
         },
         Outcome::Count(n) => format!("{n} changed"),
+        Outcome::Unfinished => "unfinished".to_owned(),
         Outcome::Stale => "stale".to_owned(),
         Outcome::Queued(r) => candidate(r),
         Outcome::Replayed(inner) => format!("replayed: {}", self::outcome(inner)),

@@ -1156,6 +1156,10 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             };
             (Operation::ChangeQuota(op), false)
         }
+        "budget" => (
+            Operation::SetBudget(step.arg(0).parse::<regent_types::Memory>().unwrap().0),
+            false,
+        ),
         "confirm-accounts" => (Operation::ConfirmAccounts, false),
         "end-session" => (Operation::EndSession(action()), true),
         "restart" => {
@@ -1684,6 +1688,7 @@ fn capacity(step: &Step<'_>) -> Capacity {
 
 fn outcome(step: &Step<'_>) -> OutcomeDetails {
     OutcomeDetails {
+        omitted: None,
         waits_for: step.raw("waits-for").map(|_| step.text("waits-for", "")),
         is_home_missing: step.flag("home-missing"),
         is_waiting: step.flag("waiting"),

@@ -178,7 +178,11 @@ impl Agent {
                 attempt,
             };
             if let Ok(Outcome::Record(_)) = cluster.as_node(sent) {
-                let (action, payload) = (command.action.to_string(), payload::of(&cluster.state, &command));
+                let (action, payload) = (
+                    command.action.to_string(),
+                    serde_json::from_str::<serde_json::Value>(&payload::of(&cluster.state, &command))
+                        .unwrap(),
+                );
                 let frame = CommandFrame {
                     command_id: id,
                     run,

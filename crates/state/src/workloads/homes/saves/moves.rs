@@ -18,7 +18,7 @@ use super::{SavedHome, change};
 use crate::limits::{MAX_OLD_COPIES, cut};
 use crate::record::{Files, Home, Session};
 use crate::state::State;
-use crate::txn::Txn;
+use crate::txn::{Turn, Txn};
 use crate::workloads::homes::put;
 
 pub(crate) mod record;
@@ -302,10 +302,26 @@ pub(crate) fn forget_saves(txn: &mut Txn<'_>, saves: &Saves) {
 }
 
 /// Lets the selected homes of an agent move without its last changes.
-pub(crate) fn abandon(txn: &mut Txn<'_>, agent: &AgentId, is_selected: impl Fn(&SavedHome) -> bool) {
-    for home in written_by(txn, agent).into_iter().filter(is_selected) {
-        mark_abandoned(txn, &home.saves);
+pub(crate) fn abandon(
+    txn: &mut Txn<'_>,
+    agent: &AgentId,
+    turn: &mut Turn,
+    is_selected: impl Fn(&SavedHome) -> bool,
+) {
+    if turn.is_over() {
+        return;
     }
+    for home in written_by(txn, agent).into_iter().filter(is_selected) {
+        if home.saves.is_abandoned || turn.take() {
+            mark_abandoned(txn, &home.saves);
+        }
+    }
+}
+
+/// Returns the homes that wait for the last changes of an agent.
+pub(crate) fn awaited_from<'a>(state: &'a State, agent: &'a AgentId) -> impl Iterator<Item = SavedHome> {
+    let homes = state.saved_homes_on(agent);
+    homes.filter(move |home| home.saves.writer == *agent && !home.saves.is_abandoned)
 }
 
 /// Like [`abandon`], for one home. Does not visit the other homes of the agent.
