@@ -164,7 +164,7 @@ class Bench:
 
     def is_ready(self) -> bool:
         with contextlib.suppress(OSError):
-            return self.cluster.request("GET", "/api/v1/users/admin").status == 200
+            return self.cluster.request("GET", "/api/v1/users?limit=1").status == 200
         return False
 
     async def offer(self, rate: float, seconds: float) -> Counter[int]:

@@ -129,7 +129,7 @@ async def register(cluster: DevCluster, agents: list[str]) -> None:
 
 
 def revision(cluster: DevCluster) -> int:
-    return int(cluster.request("GET", "/api/v1/users/admin").headers["X-Regent-Index"])
+    return int(cluster.request("GET", "/api/v1/users?limit=1").headers["X-Regent-Index"])
 
 
 async def register_all(cluster: DevCluster, count: int) -> list[str]:
@@ -206,10 +206,10 @@ def main() -> None:
             with DevCluster.start(arguments.regent, Path(temporary) / "agents") as cluster:
                 asyncio.run(reconnect(cluster, asyncio.run(register_all(cluster, arguments.agents))))
         if arguments.writers:
-            with DevCluster.start(arguments.regent, Path(temporary) / "writers") as cluster:
-                with held_lease(arguments.regent, cluster):
-                    for count in (MODEST_WRITERS, arguments.writers):
-                        asyncio.run(write(cluster, count))
+            folder = Path(temporary) / "writers"
+            with DevCluster.start(arguments.regent, folder) as cluster, held_lease(arguments.regent, cluster):
+                for count in (MODEST_WRITERS, arguments.writers):
+                    asyncio.run(write(cluster, count))
 
 
 if __name__ == "__main__":

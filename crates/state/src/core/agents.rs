@@ -144,7 +144,7 @@ fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
         set_by_operator: SetByOperator::default(),
         allowed: None,
         senders: None,
-        metadata: String::new(),
+        metadata: arcstr::ArcStr::new(),
         scheduling: Scheduling::Eligible,
         connections: BTreeMap::new(),
         leader: None,
@@ -195,8 +195,8 @@ fn describe(mut agent: Agent, op: &RegisterAgent, by_operator: bool) -> Agent {
     if takes(set.labels, op.labels.is_empty()) {
         agent.labels.clone_from(&op.labels);
     }
-    if takes(false, op.metadata.is_empty()) {
-        agent.metadata.clone_from(&op.metadata);
+    if takes(false, op.metadata.is_empty()) && agent.metadata != op.metadata {
+        agent.metadata = op.metadata.as_str().into();
     }
     if takes(false, op.capabilities == Capabilities::default()) {
         agent.capabilities.clone_from(&op.capabilities);

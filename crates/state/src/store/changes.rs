@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::idempotency::RecordedResult;
 use super::tables::{AnyKey, AnyRecord, EventKind};
 use crate::outcome::Applied;
-use crate::record::{Command, CommandState, Payload, Session};
+use crate::record::{Agent, Command, CommandState, Payload, Session};
 use crate::usage::NewUsage;
 
 /// Position in [`ChangeSet::puts`].
@@ -49,16 +49,22 @@ pub(crate) enum Put {
     Session(Arc<Session>, ManifestSource),
     #[serde(serialize_with = "Since::<3>::variant")]
     Command(Box<CommandChange>),
+    #[serde(serialize_with = "Since::<3>::variant")]
+    Agent(AgentChange),
 }
+
+/// Feature level from which sets leave out the texts of commands and the metadata that the state before them has.
+pub(crate) const SHORT_FORMS_LEVEL: u32 = 3;
+
+/// A version of an agent without its metadata, which the state before the set has.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct AgentChange(pub(crate) Box<Agent>);
 
 /// A version of a custom command, without the texts that the state before the set has: the payload, and the result if it has one.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct CommandChange(Command);
 
 impl CommandChange {
-    /// Feature level from which sets can have it.
-    pub(crate) const LEVEL: u32 = 3;
-
     /// Returns `None` unless `stored` has the texts of `command`.
     pub(crate) fn between(stored: &Command, command: &Command) -> Option<Box<Self>> {
         let has_same_result =
@@ -99,6 +105,9 @@ pub(crate) enum ManifestSource {
     /// The session of the same name.
     Session,
     Template,
+    /// The session of the same name, which also has the metadata.
+    #[serde(serialize_with = "Since::<3>::unit_variant")]
+    SessionWithMetadata,
 }
 
 /// Result for an idempotency key. All variants but the first mean the [`Outcome`](crate::Outcome) of the same name.
@@ -126,6 +135,9 @@ pub(crate) enum EventRecord {
     /// Such a version of a custom command.
     #[serde(serialize_with = "Since::<3>::variant")]
     Command(Box<CommandChange>),
+    /// Such a version of an agent.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    Agent(AgentChange),
 }
 
 /// Returns the digest of the state after the change set with these bytes. They contain the previous digest.

@@ -11,7 +11,8 @@ use regent_faults::Fault;
 pub use regent_types::consensus::Installation;
 
 use super::changes::{
-    ChangeSet, CommandChange, EventRecord, ManifestSource, NewEvent, NewResult, Put, PutIndex, digest_after,
+    AgentChange, ChangeSet, CommandChange, EventRecord, ManifestSource, NewEvent, NewResult, Put, PutIndex,
+    digest_after,
 };
 use super::codec::{self, CodecError};
 use super::events::{EVENT_RETENTION_MS, MAX_EVENT_BYTES, MAX_EVENTS};
@@ -97,14 +98,22 @@ impl State {
             Put::Whole(record) => record,
             Put::Session(mut session, source) => {
                 let manifest = match source {
-                    ManifestSource::Session => self.session(&session.name).map(|old| &old.manifest),
+                    ManifestSource::Session | ManifestSource::SessionWithMetadata => {
+                        self.session(&session.name).map(|old| &old.manifest)
+                    }
                     ManifestSource::Template => self.template(&session.template).map(|old| &old.manifest),
                 };
                 let text = manifest.ok_or(CodecError::Reference)?.text.clone();
                 Arc::make_mut(&mut session).manifest.text = text;
+                if let (ManifestSource::SessionWithMetadata, Some(old)) =
+                    (source, self.session(&session.name))
+                {
+                    Arc::make_mut(&mut session).metadata = old.metadata.clone();
+                }
                 AnyRecord::Session(session)
             }
             Put::Command(change) => self.resolve_command(*change)?,
+            Put::Agent(change) => self.resolve_agent(change)?,
         };
         if let AnyRecord::Cluster(cluster) = &record {
             check_level(cluster.feature_level)?;
@@ -116,6 +125,15 @@ impl State {
     fn resolve_command(&self, change: CommandChange) -> Result<AnyRecord, CodecError> {
         let stored = self.command(change.id()).ok_or(CodecError::Reference)?;
         Ok(AnyRecord::Command(Arc::new(change.with_texts_of(stored))))
+    }
+
+    fn resolve_agent(&self, AgentChange(mut agent): AgentChange) -> Result<AnyRecord, CodecError> {
+        agent.metadata = self
+            .agent(&agent.id)
+            .ok_or(CodecError::Reference)?
+            .metadata
+            .clone();
+        Ok(AnyRecord::Agent(agent.into()))
     }
 
     fn resolve_result(&self, result: &NewResult, puts: &[AnyRecord]) -> Result<Applied, CodecError> {
@@ -151,6 +169,7 @@ impl State {
             EventRecord::Put(index) => return Ok(put_at(puts, index)?.for_event()),
             EventRecord::Whole(record) => record,
             EventRecord::Command(change) => self.resolve_command(*change)?,
+            EventRecord::Agent(change) => self.resolve_agent(change)?,
         };
         self.share(&mut record);
         Ok(record)

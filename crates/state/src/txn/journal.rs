@@ -6,12 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use arcstr::ArcStr;
+
 use crate::actor::Actor;
 use crate::outcome::{Applied, Outcome};
-use crate::record::Session;
+use crate::record::{Agent, Session};
 use crate::state::State;
 use crate::store::changes::{
-    ChangeSet, CommandChange, EventRecord, ManifestSource, NewEvent, NewResult, Put, PutIndex,
+    AgentChange, ChangeSet, CommandChange, EventRecord, ManifestSource, NewEvent, NewResult, Put, PutIndex,
+    SHORT_FORMS_LEVEL,
 };
 use crate::store::tables::{AnyKey, AnyRecord, EventKind};
 use crate::usage::NewUsage;
@@ -86,10 +89,9 @@ impl Journal {
             record: match (record.without_credentials(), records.index_of(&record)) {
                 (Some(cleaned), _) => EventRecord::Whole(cleaned),
                 (None, Some(index)) => EventRecord::Put(index),
-                (None, None) => match self.command_change(&record, level) {
-                    Some(change) => EventRecord::Command(change),
-                    None => EventRecord::Whole(record.for_event()),
-                },
+                (None, None) => (self.command_change(&record, level).map(EventRecord::Command))
+                    .or_else(|| self.agent_change(&record, level).map(EventRecord::Agent))
+                    .unwrap_or_else(|| EventRecord::Whole(record.for_event())),
             },
             reason,
         });
@@ -118,9 +120,16 @@ impl Journal {
 
     fn put(&self, state: &State, record: &AnyRecord, level: u32) -> Put {
         if let AnyRecord::Session(session) = record
-            && let Some(source) = self.manifest_source(state, session)
+            && let Some(source) = self.manifest_source(state, session, level)
         {
-            return Put::Session(Arc::new(session.without_manifest()), source);
+            let mut short = session.without_manifest();
+            if matches!(source, ManifestSource::SessionWithMetadata) {
+                short.metadata = ArcStr::new();
+            }
+            return Put::Session(Arc::new(short), source);
+        }
+        if let Some(change) = self.agent_change(record, level) {
+            return Put::Agent(change);
         }
         match self.command_change(record, level) {
             Some(change) => Put::Command(change),
@@ -130,7 +139,7 @@ impl Journal {
 
     /// Returns the short form of a command that existed before the transaction.
     fn command_change(&self, record: &AnyRecord, level: u32) -> Option<Box<CommandChange>> {
-        if level >= CommandChange::LEVEL
+        if level >= SHORT_FORMS_LEVEL
             && let AnyRecord::Command(command) = record
             && let Some(Some(AnyRecord::Command(stored))) = self.written.get(&record.key())
         {
@@ -139,12 +148,29 @@ impl Journal {
         None
     }
 
+    /// Returns the short form of an agent that had its metadata before the transaction.
+    fn agent_change(&self, record: &AnyRecord, level: u32) -> Option<AgentChange> {
+        if level >= SHORT_FORMS_LEVEL
+            && let AnyRecord::Agent(agent) = record
+            && let Some(Some(AnyRecord::Agent(stored))) = self.written.get(&record.key())
+            && stored.metadata == agent.metadata
+        {
+            let mut short = Agent::clone(agent);
+            short.metadata = ArcStr::new();
+            return Some(AgentChange(Box::new(short)));
+        }
+        None
+    }
+
     /// Returns a record that had the manifest of the session before the transaction.
-    fn manifest_source(&self, state: &State, session: &Session) -> Option<ManifestSource> {
+    fn manifest_source(&self, state: &State, session: &Session, level: u32) -> Option<ManifestSource> {
         let text = &session.manifest.text;
         if let Some(Some(AnyRecord::Session(old))) = self.written.get(&AnyKey::Session(session.name.clone()))
             && old.manifest.text == *text
         {
+            if level >= SHORT_FORMS_LEVEL && old.metadata == session.metadata {
+                return Some(ManifestSource::SessionWithMetadata);
+            }
             return Some(ManifestSource::Session);
         }
         let template = state.template(&session.template)?;

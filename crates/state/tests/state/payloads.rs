@@ -77,6 +77,28 @@ fn each_text_is_logged_once() {
 }
 
 #[test]
+fn metadata_is_logged_once() {
+    let mut world = cluster(3);
+    world.step(&format!("agent large metadata={}", text()));
+    assert_eq!(
+        world.state.agent(&"large".parse().unwrap()).unwrap().metadata,
+        text()
+    );
+    play(&mut world, "cordon large\n create s command=c\n sent c");
+    play(&mut world, &format!("complete c metadata={}", text()));
+    for step in [
+        "connect large",
+        "uncordon large",
+        "disconnect large",
+        "patch s tags=a",
+    ] {
+        let bytes = logged(&mut world, step);
+        assert!(bytes < 4 * CHANGE_BYTES, "{step}: {bytes}");
+    }
+    world.verify();
+}
+
+#[test]
 fn level_2_logs_whole_commands() {
     let mut world = cluster(2);
     world.step(&format!("command c payload={}", text()));

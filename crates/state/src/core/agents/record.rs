@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use arcstr::ArcStr;
 use regent_types::lease::MAX_TTL_MS;
 use regent_types::level::Since;
 use regent_types::{AgentId, Epoch, FencingToken, NodeId, ReplicaName, Revision, TokenId};
@@ -42,7 +43,7 @@ pub struct Agent {
     /// Users and groups that may send custom actions to it, besides operators; `None` means nobody. Only an operator sets them.
     pub senders: Option<Arc<Audience>>,
     /// JSON text reported by the agent.
-    pub metadata: String,
+    pub metadata: ArcStr,
     /// Controls whether new sessions are placed on it.
     pub scheduling: Scheduling,
     /// Current connections by replica. The agent is online if there is at least one.

@@ -831,7 +831,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 senders: step
                     .raw("senders")
                     .map(|names| Audience::new(names.split_terminator(',').map(user), [])),
-                metadata: "{}".to_owned(),
+                metadata: step.text("metadata", "{}"),
                 capabilities: Capabilities {
                     machine: step.raw("machine").map(str::to_owned),
                     runs: step
