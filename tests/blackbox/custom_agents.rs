@@ -80,6 +80,32 @@ async fn bad_handler_fails_only_its_command() {
 }
 
 #[tokio::test]
+async fn command_line_sends_a_file_as_it_is() {
+    let dev = Dev::single();
+    client_of_agent(&dev).await;
+    let text = format!(
+        r#"{{"z": 1.50, "a": 123456789012345678901234567890, "b": "{}"}}"#,
+        "x".repeat(500_000)
+    );
+    let file = dev.path().join("payload.json");
+    std::fs::write(&file, format!("\u{feff}{text}\r\n")).unwrap();
+    let payload = format!("@{}", file.display());
+    let (code, id, error) = dev.cli(&[
+        "command",
+        "send",
+        "own",
+        "echo",
+        "--payload",
+        &payload,
+        "-o",
+        "name",
+    ]);
+    assert_eq!(code, 0, "{error}");
+    let (_, printed, _) = dev.cli(&["command", "get", id.trim(), "-o", "json"]);
+    assert!(printed.contains(&text));
+}
+
+#[tokio::test]
 async fn removed_result_is_an_error_and_its_command_can_be_deleted() {
     let dev = Dev::single();
     let replica = serve(echo_agent(client_of_agent(&dev).await));

@@ -92,7 +92,7 @@ async def test_bad_handler_fails_only_its_command(cluster: Cluster) -> None:
         for message in too_large:
             with pytest.raises(errors.ResultRemoved, match=f"has completed, but .*{message}"):
                 await commands.send("clumsy", "fail", message)
-        assert (await commands.send("clumsy", "echo", "x" * 500_000))[4] == "x" * 500_000
+        assert (await commands.send("clumsy", "echo", "é" * 250_000))[4] == "é" * 250_000
         with pytest.raises(errors.ActionFailed, match="no action other; it has: echo, fail"):
             await commands.send("clumsy", "other")
         assert (await commands.send("clumsy", "echo", nested(99)))[2:] == [token, True, nested(99)]

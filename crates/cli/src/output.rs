@@ -223,6 +223,12 @@ pub fn document(format: Format, record: &impl Serialize) -> anyhow::Result<()> {
     Ok(text(&json_text(serde_json::to_string_pretty(record)?))?)
 }
 
+/// Prints JSON text that a node has sent.
+pub(crate) fn json(json: &str) -> Result<(), WriteError> {
+    // These can only be white space, which must not be escaped.
+    text(&json_text(json.replace(['\r', '\t'], " ")))
+}
+
 /// Prints one record of a stream: as a YAML document if that is the format, and otherwise as JSON on a single line.
 pub(crate) fn item(format: Format, record: &impl Serialize) -> anyhow::Result<()> {
     if format == Format::Yaml {

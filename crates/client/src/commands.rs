@@ -4,6 +4,7 @@ use regent_dial::Backoff;
 #[cfg(doc)]
 use regent_types::Code;
 use regent_types::command::{Command, CommandList, CommandStatus, CreateCommand};
+use regent_types::json_text::JsonText;
 use regent_types::{AgentId, CommandId, SessionName};
 
 use crate::page::{Page, fetch_all};
@@ -55,6 +56,23 @@ impl Client {
     pub async fn create_command(&self, agent: &AgentId, command: &CreateCommand) -> Result<Command, Error> {
         self.fetch(ApiRequest::post(["agents", agent.as_str(), "commands"]).body(command))
             .await
+    }
+
+    /// Like [`Client::create_command`], for a payload that must keep its text, such as numbers of more than 64 bits.
+    pub async fn create_command_from_text(
+        &self,
+        agent: &AgentId,
+        command: &CreateCommand<JsonText<'_>>,
+    ) -> Result<Command, Error> {
+        self.fetch(ApiRequest::post(["agents", agent.as_str(), "commands"]).body(command))
+            .await
+    }
+
+    /// Like [`Client::command`], but returns the JSON of the response, in which the payload and the result have their own text.
+    pub async fn command_as_text(&self, id: &CommandId) -> Result<String, Error> {
+        let response = self.send(ApiRequest::get(["commands", id.as_str()])).await?;
+        response.json::<Command>()?;
+        Ok(String::from_utf8_lossy(&response.body).into_owned())
     }
 
     /// Waits until a command has completed, without a time limit. Returns its latest record.

@@ -86,7 +86,8 @@ impl ApiRequest {
     }
 
     pub(crate) fn body(mut self, body: &impl Serialize) -> Self {
-        let json = serde_json::to_vec(body).expect("bodies contain only types that JSON supports");
+        let json =
+            regent_types::json_text::to_string(body).expect("bodies contain only types that JSON supports");
         self.body = Some(json.into());
         self
     }

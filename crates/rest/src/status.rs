@@ -68,7 +68,14 @@ fn low_budget(state: &State) -> Option<Finding> {
         LOW_BUDGET_PERCENT.. => ProblemCode::BudgetLow,
         _ => return None,
     };
-    Some(Finding::of_cluster(code, state.describe_budget()))
+    let mut message = state.describe_budget();
+    if let Some((user, bytes)) = state.largest_sender().filter(|(_, bytes)| *bytes >= 1 << 20) {
+        let mib = bytes.div_ceil(1 << 20);
+        message = format!(
+            "{message}; the open commands of {user} have {mib} MiB (`regent command list --status pending`), and deleting an agent frees its commands"
+        );
+    }
+    Some(Finding::of_cluster(code, message))
 }
 
 /// Updates the list of problems.

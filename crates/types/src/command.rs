@@ -77,7 +77,8 @@ impl CommandStatus {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct CreateCommand {
+#[cfg_attr(feature = "openapi", schema(bound = ""))]
+pub struct CreateCommand<Json = Value> {
     /// Action: `stop_session`, `hibernate_session`, `wake_session`, or a custom action of the agent (up to 64 bytes).
     /// `start_session` is rejected; create a session instead.
     pub action: String,
@@ -87,7 +88,8 @@ pub struct CreateCommand {
     /// Parameters of the action: custom JSON of up to 512 KiB, which is passed on unchanged. It must not have a field `sessionId`, in which the cluster tells
     /// the agent the session.
     #[serde(default)]
-    pub payload: Value,
+    #[cfg_attr(feature = "openapi", schema(value_type = Value))]
+    pub payload: Json,
     /// Expire the command if the agent does not acknowledge it within this time, up to 366 days [default: no expiry].
     /// Not allowed for session actions, which have fixed timeouts.
     #[serde(default, skip_serializing_if = "Option::is_none")]

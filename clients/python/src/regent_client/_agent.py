@@ -22,7 +22,7 @@ import aiohttp
 from . import errors
 from ._guard import MAX_TTL_MS, Guard, boot_ms
 from ._handlers import Handler, Runs
-from ._transport import ATTEMPT_TIMEOUT, Transport, WebSocket, backoff, close_websocket, log, route
+from ._transport import ATTEMPT_TIMEOUT, Transport, WebSocket, backoff, close_websocket, log, route, to_json
 from .errors import ApiError, RegentError, Unreachable
 
 PROTOCOL = 3
@@ -272,7 +272,7 @@ class _Connection:
             await self._send("lease_keepalive", {"name": term.lease, "token": term.token, "seq": seq})
 
     async def _send(self, kind: str, payload: dict[str, Any]) -> None:
-        await self._write(aiohttp.WSMsgType.TEXT, json.dumps({"type": kind, "payload": payload}).encode())
+        await self._write(aiohttp.WSMsgType.TEXT, to_json({"type": kind, "payload": payload}).encode())
 
     async def _write(self, kind: aiohttp.WSMsgType, data: bytes) -> None:
         try:

@@ -186,6 +186,7 @@ async def _own_pool() -> AsyncGenerator[_Pool, None]:
             timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT),
             cookie_jar=aiohttp.DummyCookieJar(),
             middlewares=[_classify],
+            json_serialize=to_json,
         )
 
     async with session(False) as http, session(True) as websockets:
@@ -264,6 +265,11 @@ def backoff(initial: float = 0.05, maximum: float = 1.0) -> Iterator[float]:
     while True:
         yield random.uniform(0, initial)
         initial = min(initial * 2, maximum)
+
+
+def to_json(value: object) -> str:
+    """Returns the shortest JSON, because the limits of payloads and results count the text as it is sent."""
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace").decode()
 
 
 def new_key() -> str:

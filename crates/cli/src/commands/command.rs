@@ -1,13 +1,17 @@
 //! `regent command`: the commands that the cluster sends to agents.
 
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Subcommand;
 use regent_client::{Client, CommandFilter};
-use regent_types::command::{Command as Record, CommandStatus, CreateCommand};
+use regent_types::command::{Command as Record, CommandStatus, CreateCommand, MAX_JSON_BYTES};
+use regent_types::json_text::{self, JsonText};
 use regent_types::{AgentId, CommandId, SessionName};
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
+use crate::input;
 use crate::output::{self, Format, or_dash};
 
 /// Time after which `send --wait` says what it waits for.
@@ -29,9 +33,9 @@ pub(crate) enum Command {
         agent: AgentId,
         /// Name of the action.
         action: String,
-        /// Arguments of the action, up to 64 KiB.
+        /// Arguments of the action, up to 512 KiB. @FILE reads them from a file, and @- from standard input.
         #[arg(long, value_name = "JSON", value_parser = payload)]
-        payload: Option<Value>,
+        payload: Option<String>,
         /// Wait for the end of the command and print its result as JSON, or fail with its error.
         #[arg(long)]
         wait: bool,
@@ -48,7 +52,7 @@ pub(crate) enum Command {
         #[arg(long, value_parser = status)]
         status: Option<CommandStatus>,
     },
-    /// Show a command.
+    /// Show a command. With -o json, also its payload and result.
     Get {
         /// ID of the command.
         id: CommandId,
@@ -63,16 +67,28 @@ pub(crate) enum Command {
         /// ID of the command.
         id: CommandId,
     },
-    /// Delete a command that has ended, with its payload and result.
+    /// Delete commands that have ended, with their payloads and results.
     Delete {
-        /// ID of the command.
-        id: CommandId,
+        /// IDs of the commands.
+        #[arg(required = true, value_name = "ID")]
+        ids: Vec<CommandId>,
     },
 }
 
-fn payload(text: &str) -> Result<Value, String> {
-    serde_json::from_str(text)
-        .map_err(|error| format!(r#"not JSON ({error}); write it like '{{"name": "Ada"}}'"#))
+fn payload(argument: &str) -> Result<String, String> {
+    let text = match argument.strip_prefix('@') {
+        Some(file) => input::read(Path::new(file)).map_err(|error| format!("cannot read {file}: {error}"))?,
+        None => argument.to_owned(),
+    };
+    // Editors on Windows put a byte order mark before the text.
+    let text = text.trim_start_matches('\u{feff}').trim_ascii();
+    if let Err(error) = serde_json::from_str::<IgnoredAny>(text) {
+        return Err(format!(
+            r#"not JSON ({error}); write it like '{{"name": "Ada"}}'"#
+        ));
+    }
+    json_text::check(text, MAX_JSON_BYTES).map_err(|why| format!("the payload {why}"))?;
+    Ok(text.to_owned())
 }
 
 fn status(text: &str) -> Result<CommandStatus, String> {
@@ -91,7 +107,7 @@ fn row(c: &Record) -> Vec<String> {
         c.agent_id.to_string(),
         or_dash(c.session_id.as_ref()),
         c.action.clone(),
-        c.status.as_str().to_owned(),
+        c.status.as_str().to_owned() + if c.trimmed { " (trimmed)" } else { "" },
         c.run.to_string(),
         c.attempts.to_string(),
         output::age(c.created_at),
@@ -109,16 +125,28 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             payload,
             wait,
         } => {
-            let request = CreateCommand::new(action, payload.unwrap_or_default());
-            let created = client.create_command(&agent, &request).await?;
+            let request = CreateCommand {
+                action,
+                session_id: None,
+                payload: JsonText(payload.unwrap_or_default().into()),
+                expires_in: None,
+            };
+            let created = client.create_command_from_text(&agent, &request).await?;
             if !wait {
                 return one(created);
             }
             let completed = wait_for(client, &created.command_id).await?;
-            match format {
-                Format::Table => output::document(format, &completed.result),
-                Format::Json | Format::Yaml | Format::Name => one(completed),
+            if matches!(format, Format::Yaml | Format::Name) {
+                return one(completed);
             }
+            let record = client.command_as_text(&completed.command_id).await?;
+            anyhow::ensure!(
+                json_text::member(&record, "trimmed") != Some("true"),
+                "command {} has completed, but its result was removed",
+                completed.command_id
+            );
+            let result = json_text::member(&record, "result").filter(|_| format == Format::Table);
+            Ok(output::json(result.unwrap_or(&record))?)
         }
         Command::List {
             agent,
@@ -132,10 +160,18 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             };
             output::records(format, &client.all_commands(&filter).await?, &COLUMNS, row)
         }
+        Command::Get { id } if format == Format::Json => {
+            Ok(output::json(&client.command_as_text(&id).await?)?)
+        }
         Command::Get { id } => one(client.command(&id).await?),
         Command::Cancel { id } => one(client.cancel_command(&id).await?),
         Command::Retry { id } => one(client.retry_command(&id).await?),
-        Command::Delete { id } => Ok(client.delete_command(&id).await?),
+        Command::Delete { ids } => {
+            for id in &ids {
+                client.delete_command(id).await?;
+            }
+            Ok(())
+        }
     }
 }
 

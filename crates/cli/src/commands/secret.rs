@@ -11,8 +11,8 @@ use regent_types::secret::{Secret, SecretScope};
 use crate::os;
 use crate::output::{self, Format};
 
-/// Bytes of the input that are read. Nodes refuse far less, and name their limit.
-const MAX_INPUT_BYTES: u64 = 64 << 10;
+/// Bytes of the input that are read. Nodes refuse less, and name their limit.
+const MAX_INPUT_BYTES: u64 = 128 << 10;
 const CTRL_C: u8 = 3;
 const CTRL_D: u8 = 4;
 const CTRL_U: u8 = 21;
@@ -103,7 +103,7 @@ fn read_value(name: &SecretName) -> anyhow::Result<String> {
     }
     anyhow::ensure!(
         (bytes.len() as u64) < MAX_INPUT_BYTES,
-        "the value is too long for a secret"
+        "the value is too long for a secret, which can have 64 KiB"
     );
     let text = String::from_utf8(bytes).context("the value is not text; encode binary data with base64")?;
     // Editors on Windows put a byte order mark before the text.

@@ -130,6 +130,12 @@ async fn status_warns_before_the_budget_and_names_the_table() {
             .unwrap()
             .contains("the largest table is `command`")
     );
+    assert!(
+        problem("budget_reached")
+            .await
+            .unwrap()
+            .contains("the open commands of admin have 17 MiB")
+    );
     let budget = node.get("/api/v1/cluster/budget").await.ok(200);
     assert_eq!(
         (&budget["budget"], &budget["tables"]["command"]),

@@ -4,6 +4,8 @@
 //!
 //! Invariant: the budget deletes no record, and refuses nothing that ends work, frees memory or keeps a lease.
 
+use regent_types::UserName;
+
 use super::find;
 use crate::limits::{DEFAULT_BUDGET, MIN_BUDGET};
 use crate::outcome::{Applied, Outcome, Rejection};
@@ -35,6 +37,13 @@ impl State {
         tables.chain([(RECORDED, self.recorded.bytes())])
     }
 
+    /// Returns the user whose open commands have the most bytes of payloads.
+    pub fn largest_sender(&self) -> Option<(&UserName, u64)> {
+        let (bytes, sender) = self.index.texts.open.by_size.get_max()?;
+        let command = self.command(self.index.by_sender.get(sender)?.values().next()?)?;
+        Some((&command.custom()?.sender, *bytes))
+    }
+
     /// Describes how much of the budget is used, and by what.
     pub fn describe_budget(&self) -> String {
         let (noun, bytes) = self
@@ -43,16 +52,16 @@ impl State {
             .unwrap_or_default();
         format!(
             "the records take {} MiB of their budget of {} MiB; the largest table is `{noun}`, with {} MiB",
-            self.bytes() >> 20,
+            self.bytes().div_ceil(1 << 20),
             self.budget() >> 20,
-            bytes >> 20
+            bytes.div_ceil(1 << 20)
         )
     }
 
     /// Returns the answer to a request that the budget does not admit.
     pub(crate) fn budget_refusal(&self) -> Rejection {
         Rejection::QuotaExceeded(format!(
-            "the cluster is full: {}; delete some records, or ask an admin to raise `regent cluster budget`",
+            "the cluster is full: {}; an operator can delete some, and an admin can raise `regent cluster budget`",
             self.describe_budget()
         ))
     }
