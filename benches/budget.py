@@ -14,7 +14,6 @@ import json
 import os
 import random
 import re
-import resource
 import signal
 import subprocess
 import tempfile
@@ -29,7 +28,7 @@ from dev_cluster import DevCluster, until
 MIB = 1 << 20
 CAP = 1024 * MIB
 # By the rule in docs/reference/security.md.
-BUDGET = 370 * MIB
+BUDGET = 270 * MIB
 LISTS = ["commands", "agents", "sessions", "templates", "users", "tokens", "leases", "lease-prefixes", "secrets"]
 # Streams and pages that each of the two users requests from each node, and never reads.
 UNREAD = 100
@@ -231,8 +230,7 @@ def main() -> None:
     parser.add_argument("--parts", type=float, nargs="+", default=[0.1, 1], help="of the budget")
     parser.add_argument("--agents", type=int, default=10_000)
     arguments = parser.parse_args()
-    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    overload.prepare_for_many_clients()
     for part in arguments.parts:
         print(f"== {part:.0%} of {BUDGET // MIB} MiB")
         with tempfile.TemporaryDirectory() as temporary:

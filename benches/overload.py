@@ -9,6 +9,7 @@ The clients speak HTTP and WebSocket without a library, because they share their
 import argparse
 import asyncio
 import contextlib
+import gc
 import json
 import os
 import random
@@ -193,14 +194,20 @@ def held_lease(regent: str, cluster: DevCluster) -> Iterator[None]:
             holder.terminate()
 
 
+def prepare_for_many_clients() -> None:
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    # With thousands of tasks, the collector would take half of the clients' time.
+    gc.disable()
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--regent", required=True, help="path of the program")
     parser.add_argument("--agents", type=int, default=10_000, help="0 skips them")
     parser.add_argument("--writers", type=int, default=19_000, help="0 skips them")
     arguments = parser.parse_args()
-    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    prepare_for_many_clients()
     with tempfile.TemporaryDirectory() as temporary:
         if arguments.agents:
             with DevCluster.start(arguments.regent, Path(temporary) / "agents") as cluster:

@@ -59,6 +59,9 @@ impl Client {
     }
 
     /// Like [`Client::create_command`], for a payload that must keep its text, such as numbers of more than 64 bits.
+    ///
+    /// # Errors
+    /// Those of [`Client::create_command`].
     pub async fn create_command_from_text(
         &self,
         agent: &AgentId,
@@ -69,6 +72,9 @@ impl Client {
     }
 
     /// Like [`Client::command`], but returns the JSON of the response, in which the payload and the result have their own text.
+    ///
+    /// # Errors
+    /// Those of [`Client::command`].
     pub async fn command_as_text(&self, id: &CommandId) -> Result<String, Error> {
         let response = self.send(ApiRequest::get(["commands", id.as_str()])).await?;
         response.json::<Command>()?;

@@ -212,6 +212,11 @@ impl<S: Rules> Node<S> {
         self.parts.monitor.status()
     }
 
+    /// Runs long work on another thread, so that the runtime can still send heartbeats. Returns `None` if the work panics.
+    pub async fn offload<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+        self.parts.context.offload.run(work).await.ok()
+    }
+
     /// Describes the problem if the disk of this node has too little room for snapshots.
     pub fn lack_of_snapshot_room(&self) -> Option<String> {
         self.parts.snapshots.lack_of_room()

@@ -16,7 +16,7 @@ use futures::StreamExt;
 use regent_node::cluster::{ClusterError, ClusterHandle};
 use regent_node::ids;
 use regent_node::leader::service::LeaderService;
-use regent_node::replica::View;
+use regent_node::replica::{Node, View};
 use regent_raft::ProposeError;
 use regent_session_streams::relay::broker::StreamBroker;
 use regent_state::{DueOperation, Leadership, Outcome};
@@ -129,7 +129,7 @@ async fn reconcile(
         Duration::from_millis(at.saturating_sub(now) + 1)
     });
     let mut operations = due.operations;
-    operations.extend(place_queued(&view, node.log_now(), attempts));
+    operations.extend(place_queued(node, &view, attempts).await);
     operations.retain(|operation| attempts.record(operation));
     let needs_check = !operations.is_empty();
     idle_checks.take_over(&mut operations);
@@ -148,12 +148,20 @@ async fn reconcile(
 }
 
 /// Returns the placement of queued sessions, unless it was already tried with this revision.
-fn place_queued(view: &View, log_now: u64, attempts: &mut RecentAttempts) -> Option<DueOperation> {
-    if attempts.placed_at == Some(view.revision) {
+async fn place_queued(node: &Node, view: &View, attempts: &mut RecentAttempts) -> Option<DueOperation> {
+    if attempts.placed_at == Some(view.revision) || view.state.waiting_by_user().next().is_none() {
         return None;
     }
     attempts.placed_at = Some(view.revision);
-    regent_panics::catch(|| attempts.turns.place_queued(&view.state, log_now, ids::command_id)).ok()?
+    let (state, log_now, mut turns) = (view.state.clone(), node.log_now(), attempts.turns.clone());
+    // Hundreds of different sessions that none of thousands of agents can run take a second.
+    let search = move || {
+        let placed = regent_panics::catch(|| turns.place_queued(&state, log_now, ids::command_id));
+        (turns, placed)
+    };
+    let placed;
+    (attempts.turns, placed) = node.offload(search).await?;
+    placed.ok()?
 }
 
 async fn propose(cluster: &ClusterHandle, due: DueOperation) {

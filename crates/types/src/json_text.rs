@@ -1,7 +1,7 @@
 //! JSON that Regent checks once and then only carries: payloads, results and the metadata of agents.
 //!
 //! It stays text, because parsed JSON can take 30 times the memory, and loses the order of keys and the digits of large numbers.
-//! `RawValue` of serde_json would do the same; `Cargo.toml` says why that feature is off.
+//! `RawValue` of `serde_json` would do the same; `Cargo.toml` says why that feature is off.
 
 use std::borrow::Cow;
 use std::io;
@@ -118,7 +118,7 @@ fn value_after<T: serde::de::DeserializeOwned>(
     Some((value, start..start + values.byte_offset()))
 }
 
-/// Returns the text of a member of an object. Of repeated keys, the last one counts, as in serde_json.
+/// Returns the text of a member of an object. Of repeated keys, the last one counts, as in `serde_json`.
 pub fn member<'a>(object: &'a str, key: &str) -> Option<&'a str> {
     let (_, value) = members(object).filter(|(found, _)| found == key).last()?;
     Some(&object[value])

@@ -101,9 +101,7 @@ async fn snapshot_that_does_not_fit_stops_no_node() {
 
     let client = dev.client();
     let send = async || {
-        let random: String = (0..10_000)
-            .map(|_| format!("{:x}", rand::random::<u64>()))
-            .collect();
+        let random: String = (0..160_000).map(|_| rand::random_range('a'..='p')).collect();
         let command = json!({ "action": "keep", "payload": random });
         dev.api(0).post("agents/away/commands", command).await.is(202);
     };

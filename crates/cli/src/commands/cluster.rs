@@ -19,7 +19,7 @@ use crate::output::{self, Format, or_dash};
 
 const BUDGET_HELP: &str = "\
 At the budget, the cluster refuses requests that add to its records. It deletes none, and deletions,
-leases, logins and reports still work. Give each node 1.4 times the budget, plus 500 MiB.
+leases, logins and reports still work. Give each node 1.2 times the budget, plus 700 MiB.
 Operators can see the budget, and admins can change it.";
 
 const REMOVE_HELP: &str = "\

@@ -12,7 +12,7 @@ use regent_types::{CommandId, UserId};
 const MAX_PLACED: usize = 64;
 
 /// Users with queued sessions, in the order of their next turns.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Turns(VecDeque<UserId>);
 
 impl Turns {

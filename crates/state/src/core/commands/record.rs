@@ -167,7 +167,7 @@ impl Record for Command {
             CommandState::Failed { error: text, .. } | CommandState::Cancelled { reason: text, .. } => {
                 text.len()
             }
-            _ => self.last_error.as_ref().map_or(0, |error| error.len()),
+            _ => self.last_error.as_ref().map_or(0, ArcStr::len),
         };
         OVERHEAD + (size_of::<Self>() + self.text_bytes() + error) as u64
     }

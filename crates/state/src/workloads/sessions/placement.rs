@@ -374,6 +374,8 @@ impl State {
     ) -> Option<&'a Arc<Session>> {
         // Scripts queue thousands of equal sessions, so skip those that equal the last refused one.
         let mut refused = None;
+        let has_streamspace =
+            std::cell::LazyCell::new(|| self.agents().values().any(|agent| agent.is_streamspace()));
         for session in waiting {
             let key = PlacementKey::of(session);
             if key.is_some() && key == refused {
@@ -383,8 +385,7 @@ impl State {
                 return Some(session);
             }
             // An agent of StreamSpace can refuse a session for its name, which is not part of the key.
-            let applies_to_equals =
-                key.is_some() && !self.agents().values().any(|agent| agent.is_streamspace());
+            let applies_to_equals = key.is_some() && !*has_streamspace;
             refused = if applies_to_equals { key } else { None };
         }
         None

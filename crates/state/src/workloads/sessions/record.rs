@@ -226,7 +226,7 @@ impl Record for Session {
             self.url.as_ref(),
             output,
         ];
-        let texts: usize = texts.into_iter().flatten().map(|text| text.len()).sum();
+        let texts: usize = texts.into_iter().flatten().map(ArcStr::len).sum();
         // A session is in many indexes.
         2 * OVERHEAD + (size_of::<Self>() + texts) as u64 + self.bytes()
     }
