@@ -40,8 +40,8 @@ const MAX_OWN: usize = 8_192;
 /// Maximum proposals in flight that other nodes forwarded to this node; further ones fail with `Busy`.
 const MAX_FORWARDED: usize = 16_384;
 
-/// A proposal counts once more against these limits for each this many bytes, so that they allow 32 and 64 MiB.
-const BYTES_PER_PLACE: usize = 4 * 1024;
+/// A proposal counts once more against these limits for each this many bytes, so that they allow 16 and 32 MiB.
+const BYTES_PER_PLACE: usize = 2 * 1024;
 
 /// Maximum proposals per call to openraft and per frame.
 const MAX_BATCH: usize = 512;
