@@ -54,7 +54,7 @@ impl State {
         for result in self.recorded.by_key.values() {
             recorded.insert(result);
         }
-        if (&index, &recorded) == (&self.index, &self.recorded) {
+        if (&index, &recorded, tables.memory) == (&self.index, &self.recorded, self.tables.memory) {
             return Ok(());
         }
         Err(format!(

@@ -32,7 +32,7 @@ nodes:
   extraArgs: []
   resources:
     requests: {cpu: 100m, memory: 256Mi, ephemeral-storage: 64Mi}
-    # Clients can fill about 2 GiB of buffers and caches before a node refuses them. A million sessions add 1 GiB.
+    # Fits the default of `regent cluster budget`. Change both together.
     limits: {memory: 4Gi, ephemeral-storage: 1Gi}
   # Further variables, volumes and mounts, written as in a pod.
   env: []

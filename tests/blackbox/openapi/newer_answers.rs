@@ -32,7 +32,7 @@ fn something_unknown_at_any_place_is_read() {
         agent::{Agent, AgentList}
         auth::{ApiToken, LoginResponse, Quota, TokenList, User, UserList}
         browser_access::{BrowserAccess}
-        cluster::{Cluster, JoinResponse, MetricHistory, RecoveryKey, Version}
+        cluster::{Budget, Cluster, JoinResponse, MetricHistory, RecoveryKey, Version}
         command::{Command, CommandList}
         event::{Event}
         home::{Home, HomeHistory, HomeKey, HomeList, SavedFolder}

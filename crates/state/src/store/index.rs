@@ -24,7 +24,6 @@ use regent_types::{
 use self::discarded::Discarded;
 use self::load::Load;
 use self::texts::Texts;
-use super::tables::{RecordKind, Stored};
 use crate::record::{
     Agent, ApiToken, Candidate, Command, CommandState, Home, Lease, Origin, OriginPosition, Saves, Session,
     SessionTimer, Subject, Timestamp,
@@ -57,8 +56,6 @@ const LAST: QueuePosition = (Revision(u64::MAX), u32::MAX);
 /// All indexes. Sessions are ordered by the given time where there is one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Indexes {
-    /// Sum of [`Record::memory`](super::record::Record::memory) in each table.
-    pub(crate) bytes: [u64; RecordKind::ALL.len()],
     pub(crate) by_agent: OrdMap<AgentId, OrdMap<SessionName, SessionSummary>>,
     pub(crate) by_user: OrdMap<UserId, OrdSet<SessionName>>,
     /// Sessions that do not run. There is no set of those that run, because they usually are the majority.
@@ -304,11 +301,6 @@ impl Indexes {
                 index.entry(user).or_default().insert(entry);
             }
         }
-    }
-
-    pub(crate) fn change_bytes<R: Stored>(&mut self, old: Option<&R>, new: Option<&R>) {
-        let sum = &mut self.bytes[R::KIND as usize];
-        *sum = *sum + new.map_or(0, R::memory) - old.map_or(0, R::memory);
     }
 
     fn change_session_bytes(&mut self, session: &SessionKeys<'_>, change: fn(u64, u64) -> u64) {

@@ -321,6 +321,7 @@ impl StateBuilder {
             Item::Record(AnyRecord::Command(mut r)) => {
                 self.commands
                     .add(&mut r, state.tables.sessions().keys(), &mut state.index);
+                state.tables.count_memory(None, Some(&*r));
                 Command::table_mut(&mut state.tables).insert(r.id.clone(), r);
             }
             Item::Record(record) => state.tables.insert_any(record, &mut state.index),

@@ -25,6 +25,8 @@ macro_rules! tables {
         #[derive(Debug, Clone, Default, PartialEq, Eq)]
         pub struct Tables {
             $($table: OrdMap<<$type as Record>::Key, Arc<$type>>,)*
+            /// Sum of [`Record::memory`] in each table.
+            pub(crate) memory: [u64; RecordKind::ALL.len()],
         }
 
         /// A record of any table.
@@ -405,7 +407,7 @@ impl Tables {
     /// Creates or replaces a record and updates the indexes. Returns the previous record.
     pub(crate) fn insert<R: Writable>(&mut self, record: &Arc<R>, indexes: &mut Indexes) -> Option<Arc<R>> {
         let old = R::table_mut(self).insert(record.key(), record.clone());
-        indexes.change_bytes(old.as_deref(), Some(&**record));
+        self.count_memory(old.as_deref(), Some(&**record));
         R::index(indexes, old.as_deref(), Some(record));
         old
     }
@@ -413,9 +415,14 @@ impl Tables {
     /// Deletes a record and updates the indexes.
     pub(crate) fn remove<R: Writable>(&mut self, key: &R::Key, indexes: &mut Indexes) -> Option<Arc<R>> {
         let old = R::table_mut(self).remove(key)?;
-        indexes.change_bytes(Some(&*old), None);
+        self.count_memory(Some(&*old), None);
         R::index(indexes, Some(&old), None);
         Some(old)
+    }
+
+    pub(super) fn count_memory<R: Stored>(&mut self, old: Option<&R>, new: Option<&R>) {
+        let sum = &mut self.memory[R::KIND as usize];
+        *sum = *sum + new.map_or(0, R::memory) - old.map_or(0, R::memory);
     }
 
     /// Sets the usage of an agent or user. Changes the record in place, because each change of a session can cause this.

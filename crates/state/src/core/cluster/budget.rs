@@ -32,7 +32,7 @@ impl State {
 
     /// Returns the parts of [`Self::bytes`], each with the word for its records.
     pub fn bytes_by_table(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        let tables = RecordKind::ALL.iter().zip(self.index.bytes);
+        let tables = RecordKind::ALL.iter().zip(self.tables.memory);
         let tables = tables.map(|(kind, bytes)| (kind.noun(), bytes));
         tables.chain([(RECORDED, self.recorded.bytes())])
     }

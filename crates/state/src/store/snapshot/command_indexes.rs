@@ -45,7 +45,6 @@ impl CommandIndexBuilder {
             self.by_session
                 .push((rank, (name.clone(), command.seq), command.id.clone()));
         }
-        index.change_bytes(None, Some(&*command));
         index.add_to_sender(command);
         match command.state.ended_at() {
             Some(at) => self.ended.push((at, command.id.clone())),
