@@ -3,7 +3,7 @@
 
     benches/lost_agent.py --regent target/release/regent --aged-homes target/release/aged_homes
 
-That is one change set, the largest of all. Fails if it causes an election, or if the holder of a lease loses it.
+Fails if it causes an election, or if the holder of a lease loses it.
 """
 
 import argparse
