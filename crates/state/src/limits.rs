@@ -115,7 +115,7 @@ pub const MIN_BUDGET: u64 = 16 << 20;
 pub const HISTORY_PART: u64 = 8;
 /// Results can exceed the budget by one part in this many, because their commands were admitted.
 pub const RESULT_RESERVE_PART: u64 = 8;
-/// Maximum number of sessions or homes of a lost agent that one operation changes. Each can add 10 KB to its change set.
+/// Maximum number of sessions or homes of a lost agent that one operation changes, which bounds the time to apply it.
 pub const MAX_GIVEN_UP_AT_ONCE: usize = 100;
 /// Maximum number of leases.
 pub const MAX_LEASES: usize = 50_000;

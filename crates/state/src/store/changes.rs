@@ -5,14 +5,15 @@
 
 use std::sync::Arc;
 
+use arcstr::ArcStr;
 use regent_types::level::Since;
 use regent_types::{CommandId, HomeId, Revision, TokenId};
 use serde::{Deserialize, Serialize};
 
 use super::idempotency::RecordedResult;
-use super::tables::{AnyKey, AnyRecord, EventKind};
+use super::tables::{AnyKey, AnyRecord, EventKind, Tables};
 use crate::outcome::Applied;
-use crate::record::{Agent, Command, CommandState, Payload, Session};
+use crate::record::{Agent, Command, CommandState, Payload, Saves, Session};
 use crate::usage::NewUsage;
 
 /// Position in [`ChangeSet::puts`].
@@ -50,15 +51,57 @@ pub(crate) enum Put {
     #[serde(serialize_with = "Since::<3>::variant")]
     Command(Box<CommandChange>),
     #[serde(serialize_with = "Since::<3>::variant")]
-    Agent(AgentChange),
+    Short(ShortRecord),
 }
 
-/// Feature level from which sets leave out the texts of commands and the metadata that the state before them has.
+/// Feature level from which sets leave out the texts of commands, and other large parts that the state before them has.
 pub(crate) const SHORT_FORMS_LEVEL: u32 = 3;
 
-/// A version of an agent without its metadata, which the state before the set has.
+/// A version of a record without a large part that the state before the set has: the metadata of an agent, or the snapshots of a home.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct AgentChange(pub(crate) Box<Agent>);
+pub(crate) struct ShortRecord(AnyRecord);
+
+impl ShortRecord {
+    /// Returns `None` unless `stored` has the large part of `record`.
+    pub(crate) fn between(stored: &AnyRecord, record: &AnyRecord) -> Option<Self> {
+        match (stored, record) {
+            (AnyRecord::Agent(stored), AnyRecord::Agent(agent)) if stored.metadata == agent.metadata => {
+                let mut short = Agent::clone(agent);
+                short.metadata = ArcStr::new();
+                Some(Self(AnyRecord::Agent(Arc::new(short))))
+            }
+            (AnyRecord::Saves(stored), AnyRecord::Saves(saves))
+                if stored.history.snapshots == saves.history.snapshots
+                    && stored.history.automatic == saves.history.automatic =>
+            {
+                let mut short = Saves::clone(saves);
+                short.history.snapshots.clear();
+                short.history.automatic.clear();
+                Some(Self(AnyRecord::Saves(Arc::new(short))))
+            }
+            _ => None,
+        }
+    }
+
+    /// Undoes [`Self::between`]. Returns `None` if the tables lack the record.
+    pub(crate) fn complete(self, tables: &Tables) -> Option<AnyRecord> {
+        let mut record = self.0;
+        match &mut record {
+            AnyRecord::Agent(agent) => {
+                let stored = tables.agent(&agent.id)?;
+                Arc::make_mut(agent).metadata = stored.metadata.clone();
+            }
+            AnyRecord::Saves(saves) => {
+                let stored = &tables.saves(&saves.id)?.history;
+                let history = &mut Arc::make_mut(saves).history;
+                history.snapshots.clone_from(&stored.snapshots);
+                history.automatic.clone_from(&stored.automatic);
+            }
+            _ => return None,
+        }
+        Some(record)
+    }
+}
 
 /// A version of a custom command, without the texts that the state before the set has: the payload, and the result if it has one.
 #[derive(Debug, Serialize, Deserialize)]
@@ -135,9 +178,9 @@ pub(crate) enum EventRecord {
     /// Such a version of a custom command.
     #[serde(serialize_with = "Since::<3>::variant")]
     Command(Box<CommandChange>),
-    /// Such a version of an agent.
+    /// Such a version of an agent, or of the saves of a home.
     #[serde(serialize_with = "Since::<3>::variant")]
-    Agent(AgentChange),
+    Short(ShortRecord),
 }
 
 /// Returns the digest of the state after the change set with these bytes. They contain the previous digest.

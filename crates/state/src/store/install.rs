@@ -11,8 +11,7 @@ use regent_faults::Fault;
 pub use regent_types::consensus::Installation;
 
 use super::changes::{
-    AgentChange, ChangeSet, CommandChange, EventRecord, ManifestSource, NewEvent, NewResult, Put, PutIndex,
-    digest_after,
+    ChangeSet, CommandChange, EventRecord, ManifestSource, NewEvent, NewResult, Put, PutIndex, digest_after,
 };
 use super::codec::{self, CodecError};
 use super::events::{EVENT_RETENTION_MS, MAX_EVENT_BYTES, MAX_EVENTS};
@@ -113,7 +112,7 @@ impl State {
                 AnyRecord::Session(session)
             }
             Put::Command(change) => self.resolve_command(*change)?,
-            Put::Agent(change) => self.resolve_agent(change)?,
+            Put::Short(short) => short.complete(&self.tables).ok_or(CodecError::Reference)?,
         };
         if let AnyRecord::Cluster(cluster) = &record {
             check_level(cluster.feature_level)?;
@@ -125,15 +124,6 @@ impl State {
     fn resolve_command(&self, change: CommandChange) -> Result<AnyRecord, CodecError> {
         let stored = self.command(change.id()).ok_or(CodecError::Reference)?;
         Ok(AnyRecord::Command(Arc::new(change.with_texts_of(stored))))
-    }
-
-    fn resolve_agent(&self, AgentChange(mut agent): AgentChange) -> Result<AnyRecord, CodecError> {
-        agent.metadata = self
-            .agent(&agent.id)
-            .ok_or(CodecError::Reference)?
-            .metadata
-            .clone();
-        Ok(AnyRecord::Agent(agent.into()))
     }
 
     fn resolve_result(&self, result: &NewResult, puts: &[AnyRecord]) -> Result<Applied, CodecError> {
@@ -169,7 +159,7 @@ impl State {
             EventRecord::Put(index) => return Ok(put_at(puts, index)?.for_event()),
             EventRecord::Whole(record) => record,
             EventRecord::Command(change) => self.resolve_command(*change)?,
-            EventRecord::Agent(change) => self.resolve_agent(change)?,
+            EventRecord::Short(short) => short.complete(&self.tables).ok_or(CodecError::Reference)?,
         };
         self.share(&mut record);
         Ok(record)

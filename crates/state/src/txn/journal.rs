@@ -10,11 +10,11 @@ use arcstr::ArcStr;
 
 use crate::actor::Actor;
 use crate::outcome::{Applied, Outcome};
-use crate::record::{Agent, Session};
+use crate::record::Session;
 use crate::state::State;
 use crate::store::changes::{
-    AgentChange, ChangeSet, CommandChange, EventRecord, ManifestSource, NewEvent, NewResult, Put, PutIndex,
-    SHORT_FORMS_LEVEL,
+    ChangeSet, CommandChange, EventRecord, ManifestSource, NewEvent, NewResult, Put, PutIndex,
+    SHORT_FORMS_LEVEL, ShortRecord,
 };
 use crate::store::tables::{AnyKey, AnyRecord, EventKind};
 use crate::usage::NewUsage;
@@ -90,7 +90,7 @@ impl Journal {
                 (Some(cleaned), _) => EventRecord::Whole(cleaned),
                 (None, Some(index)) => EventRecord::Put(index),
                 (None, None) => (self.command_change(&record, level).map(EventRecord::Command))
-                    .or_else(|| self.agent_change(&record, level).map(EventRecord::Agent))
+                    .or_else(|| self.short(&record, level).map(EventRecord::Short))
                     .unwrap_or_else(|| EventRecord::Whole(record.for_event())),
             },
             reason,
@@ -128,8 +128,8 @@ impl Journal {
             }
             return Put::Session(Arc::new(short), source);
         }
-        if let Some(change) = self.agent_change(record, level) {
-            return Put::Agent(change);
+        if let Some(change) = self.short(record, level) {
+            return Put::Short(change);
         }
         match self.command_change(record, level) {
             Some(change) => Put::Command(change),
@@ -148,18 +148,12 @@ impl Journal {
         None
     }
 
-    /// Returns the short form of an agent that had its metadata before the transaction.
-    fn agent_change(&self, record: &AnyRecord, level: u32) -> Option<AgentChange> {
-        if level >= SHORT_FORMS_LEVEL
-            && let AnyRecord::Agent(agent) = record
-            && let Some(Some(AnyRecord::Agent(stored))) = self.written.get(&record.key())
-            && stored.metadata == agent.metadata
-        {
-            let mut short = Agent::clone(agent);
-            short.metadata = ArcStr::new();
-            return Some(AgentChange(Box::new(short)));
+    /// Returns the short form of a record that had its large part before the transaction.
+    fn short(&self, record: &AnyRecord, level: u32) -> Option<ShortRecord> {
+        if level < SHORT_FORMS_LEVEL {
+            return None;
         }
-        None
+        ShortRecord::between(self.written.get(&record.key())?.as_ref()?, record)
     }
 
     /// Returns a record that had the manifest of the session before the transaction.

@@ -98,6 +98,35 @@ fn metadata_is_logged_once() {
     world.verify();
 }
 
+/// The return of a lost agent logged the whole history of each of its homes.
+#[test]
+fn history_of_a_home_is_logged_only_when_it_changes() {
+    let mut world = crate::harness::script::two_machines();
+    play(&mut world, "create s command=c user=alice persistent\n obey a");
+    let mut sizes = Vec::new();
+    for number in 0..12 {
+        play(&mut world, "advance 2h\n work a periodic");
+        if number == 0 || number == 11 {
+            let mut trial = World::on(&world);
+            trial.step("disconnect a");
+            trial.step("lost a");
+            let is_abandoned =
+                |world: &World| world.state.all_saves().values().any(|saves| saves.is_abandoned);
+            assert!(is_abandoned(&trial));
+            sizes.push(logged(&mut trial, "connect a boot=1 sessions="));
+            assert!(!is_abandoned(&trial));
+        }
+    }
+    assert!(
+        world
+            .state
+            .all_saves()
+            .values()
+            .any(|saves| saves.history.automatic.len() > 8)
+    );
+    assert!(sizes[1] < sizes[0] + 100, "{sizes:?}");
+}
+
 #[test]
 fn level_2_logs_whole_commands() {
     let mut world = cluster(2);
