@@ -270,6 +270,8 @@ async fn custom(dev: &Dev, session: Option<&Session>, n: usize) -> CommandId {
         session_id: session.map(|session| session.name.clone()),
         payload: json!({ "n": n }),
         expires_in: None,
+        timeout: None,
+        max_attempts: None,
     };
     let command = dev
         .client_of(n % 3)

@@ -197,6 +197,9 @@ impl Controller {
             ServerFrame::StreamOpen(request) => self.effects.push_back(Effect::OpenStream(Box::new(request))),
             // The caller chooses the node, and looks for software.
             ServerFrame::Members(_) | ServerFrame::Software(_) => {}
+            // Only custom actions are asked to stop, and this agent refuses those at once.
+            ServerFrame::CommandStop(_) => {}
+            ServerFrame::Error(error) => tracing::warn!(error.detail, "the node has refused a frame"),
             ServerFrame::Ping(_) => self.send(AgentFrame::Pong(Empty {})),
             ServerFrame::Shutdown(reason) => {
                 self.reconnect(format!("node is shutting down: {}", reason.reason));
@@ -518,6 +521,8 @@ impl Controller {
             | ServerFrame::Superseded(_)
             | ServerFrame::Ping(_)
             | ServerFrame::StreamOpen(_)
+            | ServerFrame::CommandStop(_)
+            | ServerFrame::Error(_)
             | ServerFrame::Members(_)
             | ServerFrame::Software(_)
             | ServerFrame::Shutdown(_) => {}

@@ -372,6 +372,7 @@ pub(super) fn view<'a>(record: &'a record::Agent, state: &regent_state::State) -
         },
         allocated: allocated(record.allocated),
         active_sessions: u32::try_from(active).unwrap_or(u32::MAX),
+        queue: None,
         drain: record
             .is_draining()
             .then(|| crate::homes::save_status::drain(state, record)),

@@ -266,6 +266,13 @@ pub(super) fn view(record: &record::Command) -> api::Command<JsonText<'_>> {
         completed_at: record.state.ended_at().map(Time::from),
         result: JsonText::of(result),
         trimmed: record.is_trimmed(),
+        revision: record.changed,
+        max_attempts: None,
+        timeout: None,
+        replica: None,
+        progress: None,
+        stop_requested: None,
+        runs: Vec::new(),
     }
 }
 

@@ -124,13 +124,13 @@ pub struct Capabilities {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct DrainStatus {
-    /// `true` if the agent has no sessions, and can be switched off without losing a saved home.
+    /// `true` if the agent has no sessions, runs no command, and can be switched off without losing a saved home.
     pub complete: bool,
     /// Number of homes that still have to be saved or moved.
     pub homes: usize,
     /// Number of homes that are not saved, and stay on the agent.
     pub unsaved_homes: usize,
-    /// Up to ten texts: errors and progress of homes, and the sessions for which no other agent is found.
+    /// Up to ten texts: the running command, errors and progress of homes, and the sessions for which no other agent is found.
     pub details: Vec<String>,
 }
 
@@ -292,6 +292,9 @@ pub struct Agent<Json = Value> {
     pub allocated: AllocatedResources,
     /// Number of sessions that are neither hibernated nor ended.
     pub active_sessions: u32,
+    /// Its custom commands that name no session; absent in events.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queue: Option<CommandQueue>,
     /// Progress of its drain; absent unless it is being drained, and in events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain: Option<DrainStatus>,
@@ -340,6 +343,16 @@ pub struct Agent<Json = Value> {
     /// Boot ids of the copies of its machine that the cluster refuses; absent if there is none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub refused_boots: Vec<String>,
+}
+
+/// The open custom commands of an agent that name no session. They run one after another, and a cordon holds them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CommandQueue {
+    /// Number of commands that are not handed out.
+    pub waiting: usize,
+    /// Command that is handed out; `null` if there is none.
+    pub running: Option<crate::CommandId>,
 }
 
 /// Things that an operator installs on the machine of an agent.

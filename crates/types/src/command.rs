@@ -3,11 +3,14 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::duration::HumanDuration;
 use crate::lenient::{self, Fallback};
-use crate::{AgentId, CommandId, SessionName, Time, UserName};
+use crate::{AgentId, CommandId, ReplicaName, Revision, SessionName, Time, UserName};
 
 /// Maximum size of a payload or result, in bytes of JSON.
 pub const MAX_JSON_BYTES: usize = 512 << 10;
+/// Maximum length of a progress message, in characters. Longer ones are cut.
+pub const MAX_PROGRESS_CHARS: usize = 500;
 
 /// Status of a command: `pending`, `sent`, `acknowledged`, and finally `completed`, `failed`, `cancelled` or `expired`.
 /// The status never moves backwards within a run; a retry starts a new run.
@@ -25,9 +28,9 @@ pub enum CommandStatus {
     Completed,
     /// Failed. Final unless the command is retried.
     Failed,
-    /// Cancelled before the agent acknowledged it. Final unless the command is retried.
+    /// Cancelled: it never started, or its handler has given up. Final unless the command is retried.
     Cancelled,
-    /// Not acknowledged before its expiry. Final unless the command is retried.
+    /// Expired: it never started, or its handler has given up. Final unless the command is retried.
     Expired,
     /// A status of a newer version. Servers never send this value.
     #[serde(skip_deserializing)]
@@ -93,17 +96,27 @@ pub struct CreateCommand<Json = Value> {
     /// Expire the command if the agent does not acknowledge it within this time, up to 366 days [default: no expiry].
     /// Not allowed for session actions, which have fixed timeouts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub expires_in: Option<crate::duration::HumanDuration>,
+    pub expires_in: Option<HumanDuration>,
+    /// Ask the handler to stop this long after the command was first handed out, up to 366 days [default: no limit]. Only for custom
+    /// actions. Those that name a session fail after five minutes in any case.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout: Option<HumanDuration>,
+    /// Number of times that the command may start, if the agent loses its lease meanwhile: 1 to 100 [default: 3]. 1 means at most
+    /// once, and needs an agent with a replica name. Only for custom actions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_attempts: Option<u32>,
 }
 
-impl CreateCommand {
-    /// Returns a command without a session and without an expiry.
-    pub fn new(action: impl Into<String>, payload: Value) -> Self {
+impl<Json> CreateCommand<Json> {
+    /// Returns a command without a session, an expiry or a timeout.
+    pub fn new(action: impl Into<String>, payload: Json) -> Self {
         Self {
             action: action.into(),
             session_id: None,
             payload,
             expires_in: None,
+            timeout: None,
+            max_attempts: None,
         }
     }
 }
@@ -133,8 +146,28 @@ pub struct Command<Json = Value> {
     pub status: CommandStatus,
     /// Number of the current run, starting at 1. Each retry starts a new run.
     pub run: u32,
-    /// Number of times that the command was sent in the current run.
+    /// Number of attempts in the current run. A custom action has one for each lease under which it was handed out; other actions have
+    /// one for each time that they were sent.
     pub attempts: u32,
+    /// Limit of `attempts`; `null` unless the action is a custom one.
+    #[serde(default)]
+    pub max_attempts: Option<u32>,
+    /// Time after its first hand-out at which its handler is asked to stop; `null` if there is none.
+    #[serde(default)]
+    pub timeout: Option<HumanDuration>,
+    /// Replica to which a custom action was last handed out in the current run; `null` if there is none, or if it has no name.
+    #[serde(default)]
+    pub replica: Option<ReplicaName>,
+    /// Last progress of a custom action in the current attempt; `null` if there is none.
+    #[serde(default)]
+    pub progress: Option<CommandProgress>,
+    /// Request to stop a custom action that was handed out; `null` if there is none. The command stays open until its agent reports,
+    /// or loses its lease. It can still complete.
+    #[serde(default)]
+    pub stop_requested: Option<StopRequest>,
+    /// Earlier runs of a custom action, oldest first: the first one, and up to nine of the last ones.
+    #[serde(default)]
+    pub runs: Vec<CommandRun>,
     /// Error of the last failed attempt, or the reason of a cancellation; `null` if there was none.
     pub error: Option<String>,
     /// Time of creation.
@@ -152,6 +185,86 @@ pub struct Command<Json = Value> {
     /// large. Then `error` says so.
     #[serde(default)]
     pub trimmed: bool,
+    /// Revision of the last change. Pass it as `changedAfter` to wait for the next one.
+    #[serde(default)]
+    pub revision: Revision,
+}
+
+/// Progress that a handler has reported.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CommandProgress {
+    /// Text of up to 500 characters; may be empty.
+    pub message: String,
+    /// 0 to 100; `null` if the handler has not said.
+    pub percent: Option<u8>,
+    /// Time at which it was stored.
+    pub at: Time,
+}
+
+/// A request to stop a command that was handed out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct StopRequest {
+    /// Cause of the request.
+    #[serde(deserialize_with = "lenient::or_unknown")]
+    pub cause: StopCause,
+    /// Time of the request.
+    pub at: Time,
+}
+
+/// Cause of a request to stop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "lowercase")]
+pub enum StopCause {
+    /// Its sender or an operator has cancelled it.
+    Cancel,
+    /// The agent has not acknowledged it before its expiry.
+    Expiry,
+    /// Its timeout is over.
+    Timeout,
+    /// A cause of a newer version. Servers never send this value.
+    #[serde(skip_deserializing)]
+    Unknown,
+}
+
+impl Fallback for StopCause {
+    const UNKNOWN: Self = Self::Unknown;
+}
+
+impl StopCause {
+    /// Returns the JSON value of the cause.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Cancel => "cancel",
+            Self::Expiry => "expiry",
+            Self::Timeout => "timeout",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// An earlier run of a command.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
+pub struct CommandRun {
+    /// Number of the run, starting at 1.
+    pub run: u32,
+    /// `failed`, `cancelled` or `expired`.
+    #[serde(deserialize_with = "lenient::or_unknown")]
+    pub status: CommandStatus,
+    /// Number of its attempts.
+    pub attempts: u32,
+    /// Replica to which it was last handed out; `null` if there is none, or if it has no name.
+    pub replica: Option<ReplicaName>,
+    /// Its error, or the reason of its cancellation, cut to 500 bytes; `null` if there was none.
+    pub error: Option<String>,
+    /// Time at which it was last sent; `null` if it was not sent.
+    pub sent_at: Option<Time>,
+    /// Time of its end.
+    pub completed_at: Time,
 }
 
 /// Response to `GET /commands`.

@@ -19,13 +19,16 @@ use crate::{ClusterId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, Sess
 
 pub use crate::home::HomeReport;
 pub use command::{
-    CommandFrame, Exclusive, HOME_BYTES, RemoveHome, SessionTarget, StartSession, StopSession, WakeSession,
+    CommandFrame, CommandStop, Exclusive, HOME_BYTES, RemoveHome, SessionTarget, StartSession, StopSession,
+    WakeSession,
 };
 pub use parse::{Envelope, FrameError};
 pub use report::{Ack, Complete, DiskReport, Exit, FailedFrame, HomeSize, Homes, Progress, SessionReport};
 
 /// Version of the protocol that this crate implements.
 pub const PROTOCOL: u32 = 3;
+/// [`Hello::runtime_id`] of an agent that only executes custom actions.
+pub const CUSTOM_RUNTIME: &str = "custom";
 /// Maximum length of [`Hello::boots`]. A refused copy is forgotten after as many boots without reaching a node.
 pub const MAX_BOOTS: usize = 16;
 /// Maximum size of a frame in bytes, in both directions.
@@ -41,6 +44,10 @@ pub enum ServerFrame {
     Welcome(Welcome),
     /// Instruction to the agent.
     Command(CommandFrame),
+    /// Request to stop a custom action. The command stays open until the agent reports it.
+    CommandStop(CommandStop),
+    /// The node could not read a frame of the agent, or does not know its type.
+    Error(ErrorFrame),
     /// A newer connection of the same replica replaced this one, which is closed next.
     Superseded(Reason),
     /// The lease was granted. The holder must renew it once before acting.
@@ -107,6 +114,13 @@ pub struct Reason {
     /// Human-readable reason; may be empty.
     #[serde(default)]
     pub reason: String,
+}
+
+/// Payload of `error`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ErrorFrame {
+    /// Human-readable description of the error.
+    pub detail: String,
 }
 
 /// Payload of `welcome`.
@@ -305,6 +319,10 @@ pub struct LeaseReleaseFrame {
     pub name: LeaseName,
     /// Fencing token of the lease.
     pub token: FencingToken,
+    /// `true` if a replica has sent the outcome of the last command that it started under its agent's lease, over this connection, and
+    /// starts no other. A command that is still handed out then goes back without an attempt. The node confirms with `lease_lost`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reported: bool,
 }
 
 /// A lease of an agent in `hello`.

@@ -540,6 +540,7 @@ impl Leadership {
         LeaseReleaseFrame {
             name: self.candidacy.lease.clone(),
             token,
+            reported: false,
         }
     }
 }

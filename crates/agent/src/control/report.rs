@@ -32,6 +32,7 @@ pub(crate) fn outcome(key: RunKey, outcome: Outcome) -> AgentFrame {
             retryable,
             home_missing: is_home_missing,
             waiting: false,
+            stopped: false,
         }),
         Outcome::Waiting { condition } => AgentFrame::Failed(FailedFrame {
             command_id: key.command,
@@ -40,6 +41,7 @@ pub(crate) fn outcome(key: RunKey, outcome: Outcome) -> AgentFrame {
             retryable: true,
             home_missing: false,
             waiting: true,
+            stopped: false,
         }),
     }
 }
@@ -101,6 +103,7 @@ pub(crate) fn notice(session_id: SessionName, start_id: StartId, reason: String)
 pub(crate) fn progress(key: RunKey, message: String, percent: Option<u32>) -> AgentFrame {
     AgentFrame::Progress(Progress {
         command_id: key.command,
+        run: Some(key.run),
         message,
         percent: percent.map(f64::from),
     })

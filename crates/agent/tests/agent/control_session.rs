@@ -50,6 +50,7 @@ fn command(id: &str, run: u32, action: &str, session: &str, token: u64) -> Comma
         attempt: 1,
         deadline: None,
         sender: None,
+        stop: None,
     }
 }
 

@@ -209,6 +209,7 @@ impl Link {
             attempt: 1,
             deadline: None,
             sender: None,
+            stop: None,
         };
         self.send_text(&ServerFrame::Command(frame).to_text(None));
     }

@@ -98,6 +98,7 @@ fn command(id: &str, action: &str, session: &str, token: u64) -> CommandFrame {
         attempt: 1,
         deadline: None,
         sender: None,
+        stop: None,
     }
 }
 

@@ -125,12 +125,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             payload,
             wait,
         } => {
-            let request = CreateCommand {
-                action,
-                session_id: None,
-                payload: JsonText(payload.unwrap_or_default().into()),
-                expires_in: None,
-            };
+            let request = CreateCommand::new(action, JsonText(payload.unwrap_or_default().into()));
             let created = client.create_command_from_text(&agent, &request).await?;
             if !wait {
                 return one(created);

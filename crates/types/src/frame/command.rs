@@ -22,14 +22,29 @@ pub struct CommandFrame<Json = Value> {
     pub payload: Json,
     /// Fencing token. The agent rejects the command if it has seen a greater token.
     pub token: FencingToken,
-    /// Number of this delivery attempt, starting at 1.
+    /// Number of the attempt, starting at 1. A custom action keeps it when it is sent again under the same lease.
     pub attempt: u32,
-    /// Timeout of the execution in milliseconds, starting at the acknowledgement.
+    /// Timeout of the execution in milliseconds, starting at the acknowledgement. Absent if there is none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub deadline: Option<u64>,
     /// User who has sent a custom action.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sender: Option<UserName>,
+    /// Reason of a request to stop, as in [`CommandStop`]. An agent that has not started the command does not start it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop: Option<String>,
+}
+
+/// Payload of `command_stop`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct CommandStop {
+    /// Id of the command.
+    pub command_id: CommandId,
+    /// Number of the run.
+    pub run: u32,
+    /// Human-readable reason.
+    pub reason: String,
 }
 
 /// Payload of `hibernate_session` and `wake_session`, and part of every other command about a session.

@@ -72,9 +72,11 @@ const AGENT_FRAME_TYPES: [&str; 13] = [
     "lease_release",
 ];
 
-const SERVER_FRAME_TYPES: [&str; 13] = [
+const SERVER_FRAME_TYPES: [&str; 15] = [
     "welcome",
     "command",
+    "command_stop",
+    "error",
     "superseded",
     "lease_granted",
     "lease_lost",

@@ -25,6 +25,9 @@ pub struct Ack {
 pub struct Progress {
     /// Id of the command.
     pub command_id: CommandId,
+    /// Number of the run [default: the current one].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run: Option<u32>,
     /// Human-readable description of the progress.
     #[serde(default)]
     pub message: String,
@@ -72,6 +75,9 @@ pub struct FailedFrame {
     /// `true` if a start or wake is still under way, and `error` says what it waits for. The command runs again without limit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub waiting: bool,
+    /// `true` if the handler has given up after a request to stop, or was not started because of one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stopped: bool,
 }
 
 impl FailedFrame {
@@ -84,6 +90,7 @@ impl FailedFrame {
             retryable: false,
             home_missing: false,
             waiting: false,
+            stopped: false,
         }
     }
 }

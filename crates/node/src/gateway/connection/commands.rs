@@ -99,6 +99,7 @@ impl Connection {
             token: token.unwrap_or_default(),
             attempt: command.attempts,
             deadline: Some(command.action.timeout_ms()),
+            stop: None,
             sender: command.custom().map(|custom| custom.sender.clone()),
         };
         self.effects.push(Effect::Send(frame.to_text(wall)));

@@ -317,7 +317,7 @@ impl Connection {
     }
 
     pub(super) fn on_release(&mut self, frame: LeaseReleaseFrame) {
-        let LeaseReleaseFrame { name, token } = frame;
+        let LeaseReleaseFrame { name, token, .. } = frame;
         let own = name == self.own_lease()
             && self
                 .campaigns

@@ -184,12 +184,8 @@ impl Connection {
             ),
         };
         let failed = FailedFrame {
-            command_id: repair.start,
-            run: Some(repair.run),
-            error,
             retryable,
-            home_missing: false,
-            waiting: false,
+            ..FailedFrame::permanent(repair.start, Some(repair.run), error)
         };
         self.on_failed(failed, epoch, state);
     }

@@ -192,6 +192,7 @@ impl Agent {
                     attempt,
                     deadline: None,
                     sender: None,
+                    stop: None,
                 };
                 self.controller.frame(0, ServerFrame::Command(frame));
             }
