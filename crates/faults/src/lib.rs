@@ -59,11 +59,17 @@ pub enum Fault {
     SessionsNotAdopted,
     /// Commands that have waited for an agent are dropped when it connects.
     PendingCommandsLost,
+    /// The end of a lease costs a command no attempt.
+    AttemptsUncounted,
+    /// A timeout ends a command that is handed out.
+    TimedOutWhileOut,
+    /// A cancel ends a command that is handed out.
+    CancelledWhileOut,
 }
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 22] = [
         Self::AcknowledgedBeforeSynced,
         Self::VoteNotPersisted,
         Self::StaleRead,
@@ -83,6 +89,9 @@ impl Fault {
         Self::UncommittedRead,
         Self::SessionsNotAdopted,
         Self::PendingCommandsLost,
+        Self::AttemptsUncounted,
+        Self::TimedOutWhileOut,
+        Self::CancelledWhileOut,
     ];
 
     /// Returns the fault's name in environment variables.
@@ -107,6 +116,9 @@ impl Fault {
             Self::UncommittedRead => "uncommitted-read",
             Self::SessionsNotAdopted => "sessions-not-adopted",
             Self::PendingCommandsLost => "pending-commands-lost",
+            Self::AttemptsUncounted => "attempts-uncounted",
+            Self::TimedOutWhileOut => "timed-out-while-out",
+            Self::CancelledWhileOut => "cancelled-while-out",
         }
     }
 }

@@ -9,16 +9,23 @@ use std::time::Duration;
 
 use regent_state::record::{CommandState, RenewedBy, Subject};
 use regent_state::{AnyRecord, Event, EventKind, State};
-use regent_types::{AgentId, CandidateId, LeaseName, Principal};
+use regent_types::{AgentId, CandidateId, CommandId, LeaseName, Principal};
 
 use crate::agents::registry::ConnectionRegistry;
 use crate::agents::work_watch::WorkWatch;
+use crate::command_watch::CommandWatch;
 use crate::event_cursor::{EventCursor, NewEvents};
 use crate::leases::waiters::LeaseWaiters;
 use crate::replica::Node;
 
 /// Dispatches events for as long as the node runs.
-pub async fn run(node: Node, registry: ConnectionRegistry, waiters: LeaseWaiters, work: WorkWatch) {
+pub async fn run(
+    node: Node,
+    registry: ConnectionRegistry,
+    waiters: LeaseWaiters,
+    work: WorkWatch,
+    commands: CommandWatch,
+) {
     let mut applied = node.applied();
     let mut cursor = EventCursor::at_end_of(&node.view().state);
     loop {
@@ -29,10 +36,14 @@ pub async fn run(node: Node, registry: ConnectionRegistry, waiters: LeaseWaiters
             registry.wake_all();
             waiters.wake_all();
             work.wake_all();
+            commands.wake_all();
             continue;
         };
         for agent in &targets.agents {
             registry.wake(agent);
+        }
+        for command in &targets.commands {
+            commands.wake(command);
         }
         for (lease, candidate) in &targets.candidates {
             waiters.wake(lease, candidate);
@@ -40,10 +51,11 @@ pub async fn run(node: Node, registry: ConnectionRegistry, waiters: LeaseWaiters
     }
 }
 
-/// Agents and lease candidates that new events affect.
+/// Agents, commands and lease candidates that new events affect.
 #[derive(Default)]
 struct WakeTargets {
     agents: BTreeSet<AgentId>,
+    commands: Vec<CommandId>,
     candidates: BTreeSet<(LeaseName, CandidateId)>,
 }
 
@@ -64,6 +76,7 @@ fn wake_targets(cursor: &mut EventCursor, state: &State, work: &WorkWatch) -> Op
             }
             AnyRecord::Command(command) => {
                 agents.insert(command.agent.clone());
+                targets.commands.push(command.id.clone());
             }
             AnyRecord::Lease(lease) => {
                 if let RenewedBy::Candidacy(id, _) = &lease.renewed_by {

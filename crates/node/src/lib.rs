@@ -18,6 +18,7 @@ pub mod api;
 pub mod auth;
 pub mod browser_access;
 pub mod cluster;
+pub mod command_watch;
 pub mod dispatcher;
 pub mod event_cursor;
 pub mod gateway;

@@ -31,10 +31,9 @@ pub(crate) fn commands_made(operation: &Operation, state: &State, proposal: &Spa
     }
 }
 
-/// Returns a span for an attempt to dispatch a command to its agent.
+/// Returns a span for the sending of a command to its agent.
 pub(crate) fn dispatch(state: &State, id: &CommandId, run: u32, attempt: u32) -> Span {
-    debug_span!("dispatch", otel.kind = "producer", cluster = origin(state), command = %id, run, attempt,
-        otel.status_description = Empty)
+    debug_span!("dispatch", otel.kind = "producer", cluster = origin(state), command = %id, run, attempt)
 }
 
 /// Returns a span for the write of an agent's report about a command.

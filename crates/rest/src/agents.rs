@@ -372,7 +372,7 @@ pub(super) fn view<'a>(record: &'a record::Agent, state: &regent_state::State) -
         },
         allocated: allocated(record.allocated),
         active_sessions: u32::try_from(active).unwrap_or(u32::MAX),
-        queue: None,
+        queue: Some(queue(record, state)),
         drain: record
             .is_draining()
             .then(|| crate::homes::save_status::drain(state, record)),
@@ -408,6 +408,14 @@ pub(super) fn view<'a>(record: &'a record::Agent, state: &regent_state::State) -
                 leader: record.leader.as_ref().is_some_and(|(leader, _)| leader == name),
             })
             .collect(),
+    }
+}
+
+fn queue(record: &record::Agent, state: &regent_state::State) -> api::CommandQueue {
+    let running = state.running_command(&record.id);
+    api::CommandQueue {
+        waiting: state.queued_without_session(&record.id) - usize::from(running.is_some()),
+        running: running.map(|command| command.id.clone()),
     }
 }
 

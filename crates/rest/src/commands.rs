@@ -4,18 +4,20 @@
 
 use std::sync::Arc;
 
+use axum::extract::State as Handle;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result, find};
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
 use regent_node::api::paging::Keys;
-use regent_node::api::query::{Name, NoQuery, Query, Read};
+use regent_node::api::query::{Consistency, Name, NoQuery, Query, Read};
 use regent_node::api::{response, validate};
+use regent_node::command_watch::CommandWatch;
 use regent_node::ids;
-use regent_node::request::{Committed, ReadRequest, WriteRequest};
+use regent_node::request::{Committed, ReadRequest, ReadView, WriteRequest};
 use regent_state::limits::MAX_ACTION;
 use regent_state::operation::CreateCommand;
-use regent_state::record::{self, CommandState};
+use regent_state::record::{self, CommandState, ExecutionLimits};
 use regent_state::{Operation, Permission, State};
 use regent_types::command::{self as api, CommandStatus};
 use regent_types::duration::HumanDuration;
@@ -41,7 +43,7 @@ regent_node::list_query! {
 
 /// List commands
 ///
-/// Sorted by creation, oldest first. Users see those that they have sent and those of their own sessions, operators all.
+/// Sorted by the time of their creation or their last retry, oldest first. Users see those that they have sent and those of their own sessions, operators all.
 /// A page ends before `limit` if its payloads and results have 2 MiB.
 #[utoipa::path(get, path = "/api/v1/commands", tag = "commands", operation_id = "listCommands",
     params(ListCommands),
@@ -79,21 +81,74 @@ fn parse_seq(key: &str) -> Option<(Revision, u32)> {
     Some((revision.parse().ok()?, number.parse().ok()?))
 }
 
+/// Query of [`get`].
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct GetQuery {
+    /// `linearizable` (default) sees every write acknowledged before the request. `stale` reads the state of this node,
+    /// even without a quorum.
+    #[serde(default)]
+    #[param(inline)]
+    consistency: Consistency,
+    /// Minimum revision to read, such as the `X-Regent-Index` of an earlier response.
+    min_index: Option<Revision>,
+    /// Answer when the command has ended, but after this time at the latest: up to `5m` [default: at once]. Check `status` in
+    /// the response.
+    #[param(value_type = Option<String>, example = "30s")]
+    wait: Option<HumanDuration>,
+    /// With `wait`, also answer when the `revision` of the command is above this one, for example after new progress.
+    #[serde(rename = "changedAfter")]
+    changed_after: Option<Revision>,
+}
+
 /// Get a command
 ///
 /// Requires the command's sender, the user of its session, or an operator.
 #[utoipa::path(get, path = "/api/v1/commands/{id}", tag = "commands", operation_id = "getCommand",
-    params(("id" = CommandId, Path, description = "Command id"), Read),
+    params(("id" = CommandId, Path, description = "Command id"), GetQuery),
     responses((status = 200, description = "The command", body = api::Command), ReadProblems))]
 pub(super) async fn get(
     request: ReadRequest,
     Name(id): Name<CommandId>,
-    Query(read): Query<Read>,
+    Query(query): Query<GetQuery>,
+    Handle(watch): Handle<CommandWatch>,
 ) -> Result<Response> {
+    let read = Read {
+        consistency: query.consistency,
+        min_index: query.min_index,
+    };
+    let reply = |snapshot: &ReadView| {
+        let record = find::<record::Command>(snapshot.state(), &id)?;
+        snapshot.authorize(Permission::ReadCommand(record))?;
+        Ok(snapshot.record(record.changed, &view(record)))
+    };
+    let is_settled = |state: &State| {
+        let is_newer =
+            |command: &record::Command| query.changed_after.is_some_and(|seen| command.changed > seen);
+        state
+            .command(&id)
+            .is_none_or(|command| command.state.is_final() || is_newer(command))
+    };
+    let wait = Wait::admit(query.wait, request.caller())?;
     let snapshot = request.view(read).await?;
-    let record = find::<record::Command>(snapshot.state(), &id)?;
-    snapshot.authorize(Permission::ReadCommand(record))?;
-    Ok(snapshot.record(record.changed, &view(record)))
+    let response = reply(&snapshot)?;
+    let Some(wait) = wait.filter(|_| !is_settled(snapshot.state())) else {
+        return Ok(response);
+    };
+
+    // A request that waits must keep neither a response nor an old state in memory.
+    let revision = snapshot.revision();
+    drop((response, snapshot));
+    let mut subscription = watch.subscribe(&id);
+    let changes = &mut subscription.changes;
+    match wait
+        .until(&request.api, request.caller(), changes, revision, &is_settled)
+        .await
+    {
+        Some(latest) => reply(&latest),
+        None => reply(&request.view(read).await?),
+    }
 }
 
 /// Query of [`send`].
@@ -109,16 +164,18 @@ pub(super) struct SendQuery {
 
 /// Send a command to an agent
 ///
-/// Queues an action for the agent's leading replica. It runs at least once, and can run again on another replica. The agent's
+/// Queues an action for the agent's leading replica. If that replica loses its lease before it reports, the next one runs it again,
+/// up to `maxAttempts`. The agent's
 /// `senders` may send custom actions, and name only their own sessions; all else requires the role operator.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/commands", tag = "commands", operation_id = "sendCommand",
     request_body = api::CreateCommand,
     params(("id" = AgentId, Path, description = "Agent id"), SendQuery,
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
-    responses((status = 202, description = "The command: `pending`, or its status after `wait`", body = api::Command), WriteProblems))]
+    responses((status = 202, description = "The command: `pending` or `sent`, or its status after `wait`", body = api::Command), WriteProblems))]
 pub(super) async fn send(
     Name(agent): Name<AgentId>,
     Query(query): Query<SendQuery>,
+    Handle(watch): Handle<CommandWatch>,
     request: WriteRequest,
 ) -> Result<Response> {
     let wait = Wait::admit(query.wait, &request.caller)?;
@@ -131,14 +188,21 @@ pub(super) async fn send(
         session: body.session_id,
         payload,
         expires_ms: validate::span("expiresIn", body.expires_in)?,
+        limits: ExecutionLimits {
+            timeout_ms: validate::span("timeout", body.timeout)?,
+            max_attempts: body.max_attempts,
+        },
         action: body.action.into(),
     };
     let done = request.propose(Operation::CreateCommand(operation)).await?;
-    let id = &done.record::<record::Command>()?.id;
+    let record::Command { id, changed, .. } = &**done.record()?;
 
     let has_ended = |state: &State| state.command(id).is_none_or(|command| command.state.is_final());
     if let Some(wait) = wait
-        && let Some(latest) = wait.until(&request, done.revision, &has_ended).await
+        && let changes = &mut watch.subscribe(id).changes
+        && let Some(latest) = wait
+            .until(&request.api, &request.caller, changes, *changed, &has_ended)
+            .await
         && let Some(command) = latest.state().command(id)
         && latest.may(Permission::ReadCommand(command))
     {
@@ -182,7 +246,9 @@ fn check_command(body: &api::CreateCommand, payload: &str) -> Result<()> {
 
 /// Cancel a command
 ///
-/// Answers 409 if the agent has already acknowledged the command. Requires its sender, or an operator.
+/// A command that is not handed out ends at once. For a custom action that is, this only asks the agent to stop: the response has
+/// `stopRequested`, and the command can still complete. Answers 409 if the command has ended, or is an acknowledged action of a session.
+/// Requires its sender, or an operator.
 #[utoipa::path(post, path = "/api/v1/commands/{id}/cancel", tag = "commands", operation_id = "cancelCommand",
     params(("id" = CommandId, Path, description = "Command id"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
@@ -194,7 +260,7 @@ pub(super) async fn cancel(Name(id): Name<CommandId>, _: NoQuery, request: Write
 
 /// Retry a command
 ///
-/// Queues a failed, cancelled or expired command again, as a new run. Requires the role operator.
+/// Queues a failed, cancelled or expired command again, as a new run behind all open commands. Requires the role operator.
 #[utoipa::path(post, path = "/api/v1/commands/{id}/retry", tag = "commands", operation_id = "retryCommand",
     params(("id" = CommandId, Path, description = "Command id"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
@@ -240,6 +306,7 @@ pub(super) fn view(record: &record::Command) -> api::Command<JsonText<'_>> {
         | CommandState::Cancelled { .. }
         | CommandState::Expired { .. } => (last_error(), ""),
     };
+    let execution = record.execution();
     api::Command {
         command_id: record.id.clone(),
         agent_id: record.agent.clone(),
@@ -267,12 +334,44 @@ pub(super) fn view(record: &record::Command) -> api::Command<JsonText<'_>> {
         result: JsonText::of(result),
         trimmed: record.is_trimmed(),
         revision: record.changed,
-        max_attempts: None,
-        timeout: None,
-        replica: None,
-        progress: None,
-        stop_requested: None,
-        runs: Vec::new(),
+        max_attempts: execution.map(record::Execution::max_attempts),
+        timeout: execution.and_then(|one| one.limits.timeout_ms).map(HumanDuration),
+        replica: execution.and_then(|one| one.attempt.replica.clone()),
+        progress: execution.and_then(progress_view),
+        stop_requested: record.stop().map(stop_view),
+        runs: execution.map_or_default(|one| one.earlier_runs.iter().map(run_view).collect()),
+    }
+}
+
+fn progress_view(execution: &record::Execution) -> Option<api::CommandProgress> {
+    let (progress, at) = execution.attempt.progress.as_ref()?;
+    Some(api::CommandProgress {
+        message: progress.message.to_string(),
+        percent: progress.percent,
+        at: Time::from(*at),
+    })
+}
+
+fn stop_view(stop: record::Stop) -> api::StopRequest {
+    api::StopRequest {
+        cause: match stop.cause {
+            record::StopCause::Sender | record::StopCause::Operator => api::StopCause::Cancel,
+            record::StopCause::Expiry => api::StopCause::Expiry,
+            record::StopCause::Timeout => api::StopCause::Timeout,
+        },
+        at: stop.at.into(),
+    }
+}
+
+fn run_view(run: &record::EndedRun) -> api::CommandRun {
+    api::CommandRun {
+        run: run.run,
+        status: run.ending.into(),
+        attempts: run.attempts,
+        replica: run.replica.clone(),
+        error: (!run.error.is_empty()).then(|| run.error.to_string()),
+        sent_at: run.sent_at.map(Time::from),
+        completed_at: run.ended_at.into(),
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::extract::FromRef;
 use regent_node::agents::work_watch::WorkWatch;
 use regent_node::api::Api;
+use regent_node::command_watch::CommandWatch;
 use regent_node::gateway::Gateway;
 use regent_node::leases::keepalive::KeepaliveBatcher;
 use regent_node::leases::waiters::LeaseWaiters;
@@ -25,6 +26,7 @@ pub struct Services {
     pub providers: Arc<Providers>,
     pub home_store: Option<Arc<HomeStore>>,
     pub work_watch: WorkWatch,
+    pub command_watch: CommandWatch,
 }
 
 /// The state of the router, which clones it for each request.
@@ -54,6 +56,7 @@ hand_out! {
     Arc<Providers> = providers;
     Option<Arc<HomeStore>> = home_store;
     WorkWatch = work_watch;
+    CommandWatch = command_watch;
 }
 
 /// The handles of each step of a sign-in.

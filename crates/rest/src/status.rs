@@ -4,6 +4,7 @@
 //! evidence. A member that sends no report, or does not apply entries, is a problem and does not count for the failure tolerance.
 
 mod agents;
+mod commands;
 mod keys;
 mod machines;
 mod members;
@@ -100,6 +101,7 @@ pub(crate) fn check(monitor: &Monitor, state: &State) {
     } else {
         // These checks call rules, on all nodes. A panic is a problem of its own.
         found.extend(regent_panics::catch(|| agents::find(state, now)).unwrap_or_default());
+        found.extend(regent_panics::catch(|| commands::find(state, now)).unwrap_or_default());
         found.extend(regent_panics::catch(|| sessions::find(state, now)).unwrap_or_default());
     }
     machines::merge(state, &mut found);

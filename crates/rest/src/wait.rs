@@ -1,16 +1,18 @@
-//! Serves the query parameter `wait`, which delays the response to a write until its record has settled.
+//! Serves the query parameter `wait`, which delays a response until its record has settled.
 //!
 //! Invariant: a request is refused only before its write. After that, the response is the latest known record.
 
 use std::time::Duration;
 
+use regent_node::api::Api;
 use regent_node::api::error::{ApiError, Result};
 use regent_node::api::stream_limiter::{Permit, StreamLimiter};
 use regent_node::auth::caller::AuthenticatedCaller;
-use regent_node::request::{ReadView, WriteRequest};
+use regent_node::request::ReadView;
 use regent_state::State;
 use regent_types::Revision;
 use regent_types::duration::HumanDuration;
+use tokio::sync::watch;
 
 static WAITING: StreamLimiter = StreamLimiter::new("requests that wait for a session or a command");
 /// Maximum of `wait`. Long enough for the pull of an image.
@@ -36,21 +38,21 @@ impl Wait {
     }
 
     /// Waits until a state from `revision` on is settled, the time is over, or this node stops. Returns the latest state, unless it
-    /// is older than `revision` or the caller's token is no longer valid.
-    pub(super) async fn until(
+    /// is older than `revision` or the caller's token is no longer valid. `changes` signals each state that may be settled.
+    pub(super) async fn until<T: Send + Sync>(
         self,
-        request: &WriteRequest,
+        api: &Api,
+        caller: &AuthenticatedCaller,
+        changes: &mut watch::Receiver<T>,
         revision: Revision,
         is_settled: &(dyn Fn(&State) -> bool + Sync),
     ) -> Option<ReadView> {
-        let api = &request.api;
-        let mut applied = api.node().applied();
         let is_over = || {
             let view = api.node().view();
             view.revision >= revision && is_settled(&view.state)
         };
         tokio::select! {
-            () = async { while !is_over() && applied.changed().await.is_ok() {} } => {}
+            () = async { while !is_over() && changes.changed().await.is_ok() {} } => {}
             () = tokio::time::sleep(self.timeout) => {}
             () = api.stopping().cancelled() => {}
         }
@@ -59,10 +61,7 @@ impl Wait {
         if view.revision < revision {
             return None;
         }
-        let caller = request
-            .caller
-            .revalidate(&view.state, api.node().cluster_now())
-            .ok()?;
+        let caller = caller.revalidate(&view.state, api.node().cluster_now()).ok()?;
         Some(ReadView {
             view,
             caller,

@@ -12,6 +12,7 @@ use regent_node::agents::work_watch::WorkWatch;
 use regent_node::api::Api;
 use regent_node::browser_access::BrowserEndpoint;
 use regent_node::cluster::ClusterHandle;
+use regent_node::command_watch::CommandWatch;
 use regent_node::dispatcher;
 use regent_node::gateway::admission::Admission;
 use regent_node::gateway::{self, Gateway};
@@ -123,6 +124,7 @@ impl Server {
         });
         let home_store = home_store.transpose()?;
         let work_watch = WorkWatch::default();
+        let command_watch = CommandWatch::default();
         let problems = NodeProblems::default();
         let store = home_store.clone();
         let handler = Arc::new(RequestHandler::new(
@@ -182,6 +184,7 @@ impl Server {
             providers: providers.clone(),
             home_store: home_store.clone(),
             work_watch: work_watch.clone(),
+            command_watch: command_watch.clone(),
         };
 
         let tasks = TaskTracker::new();
@@ -196,7 +199,16 @@ impl Server {
         until_stopped(metric_history::run(history, node.clone()).boxed());
         until_stopped(bootstrap::run(cluster.clone(), options.clone()).boxed());
         until_stopped(service::run(leader_service.clone(), node.clone()).boxed());
-        until_stopped(dispatcher::run(node.clone(), registry.clone(), waiters.clone(), work_watch).boxed());
+        until_stopped(
+            dispatcher::run(
+                node.clone(),
+                registry.clone(),
+                waiters.clone(),
+                work_watch,
+                command_watch,
+            )
+            .boxed(),
+        );
         until_stopped(waiters::run(waiters).boxed());
         until_stopped(client_checks::run(streams.clone()).boxed());
         until_stopped(gateway::quorum_watch::run(gateway.clone()).boxed());

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use regent_types::{AgentId, UserId};
 
-use crate::record::{Command, CommandState, RenewedBy, Session, Usage};
-use crate::state::{MAX_DELIVERABLE, State};
+use crate::core::commands::hand_out::MAX_DELIVERABLE;
+use crate::record::{Command, RenewedBy, Session, Timestamp, Usage};
+use crate::state::State;
 use crate::store::idempotency::RecordedResults;
 use crate::store::index::Indexes;
 use crate::store::tables::Tables;
@@ -216,16 +217,10 @@ impl State {
         if wakeup != self.next_wakeup(agent) {
             return Err(format!("agent {agent} is next woken at {wakeup:?} by its queue"));
         }
-        let Some(leading) = self.agent(agent).and_then(|agent| agent.leading()) else {
+        let Some(record) = self.agent(agent) else {
             return Ok(());
         };
-        let is_due = |command: &&&Arc<Command>| match (command.backoff(), &command.state) {
-            (Some(not_before), _) => not_before.0 <= self.now,
-            (None, CommandState::Sent { epoch, .. } | CommandState::Acknowledged { epoch, .. }) => {
-                *epoch != leading.epoch
-            }
-            (None, _) => false,
-        };
+        let is_due = |command: &&&Arc<Command>| self.is_deliverable(command, record, Timestamp(self.now));
         let due: Vec<_> = heads.iter().filter(is_due).map(|command| &command.id).collect();
         let given = self.deliverable(agent, self.now);
         let given: Vec<_> = given.iter().map(|command| &command.id).collect();

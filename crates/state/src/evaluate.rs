@@ -1,7 +1,7 @@
 //! Evaluates operations: runs the rules on a private copy of the state, and returns what they have changed.
 //!
 //! An evaluation authenticates the caller, returns the recorded result if the idempotency key was used before, and otherwise calls
-//! the handler of the operation. A rejection is a result, too, and has a change set without changes.
+//! the handler of the operation, and hands out the commands that have become deliverable. A rejection is a result, too, and has a change set without changes.
 //!
 //! Rules change the [`Draft`] directly, and there is no rollback. So a failed evaluation consumes its draft.
 
@@ -11,6 +11,7 @@ pub use regent_types::consensus::EvaluationError;
 use regent_types::{Principal, Revision};
 
 use crate::actor::Actor;
+use crate::core::commands::hand_out;
 use crate::meta::{Caller, Idempotency, Meta};
 use crate::operation::{Operation, Request};
 use crate::outcome::{Applied, Outcome, Rejection};
@@ -114,11 +115,18 @@ impl State {
         }
         let mut txn = Txn::new(self, journal, meta.leadership, actor);
         let rule = |txn: &mut Txn<'_>| request.operation.execute(txn);
-        let applied = if request.operation.needs_room(&txn) {
+        let mut applied = if request.operation.needs_room(&txn) {
             txn.run_within_budget(rule)
         } else {
             txn.run(rule)
         };
+        if let Ok(outcome) = &mut applied {
+            let is_current = outcome.latest(txn.state()).as_ref() == Some(outcome);
+            hand_out::after_rule(&mut txn);
+            if is_current && let Some(latest) = outcome.latest(txn.state()) {
+                *outcome = latest;
+            }
+        }
         if let Some(Idempotency { key, body }) = request.idempotency
             && is_final(&applied)
         {

@@ -56,6 +56,7 @@ mod workloads;
 pub mod record {
     pub use crate::core::agents::record::*;
     pub use crate::core::cluster::record::*;
+    pub use crate::core::commands::execution::record::*;
     pub use crate::core::commands::record::*;
     pub use crate::core::leases::record::*;
     pub use crate::core::members::record::*;
@@ -77,6 +78,8 @@ pub mod record {
     pub use crate::workloads::templates::record::*;
 }
 
+pub use self::core::commands::LEVEL as HAND_OUT_LEVEL;
+pub use self::core::commands::hand_out::{ChangePosition, MAX_DELIVERABLE};
 pub use self::core::members::MAX_MEMBERS;
 pub use self::core::tokens::MAX_TOKENS_PER_SUBJECT;
 pub use actor::Identity;
@@ -92,7 +95,7 @@ pub use prune::{IDEMPOTENCY_RETENTION_MS, MAX_PRUNED};
 pub use restore::{
     KeptTokens, LEASE_FREEZE_MS, MAX_LINEAGE, RestoreError, RestoreOptions, Successor, Summary, revision_at,
 };
-pub use state::{MAX_DELIVERABLE, State};
+pub use state::State;
 pub use store::codec::{CodecError, MAX_ENCODED};
 pub use store::events::{EVENT_RETENTION_MS, Events, MAX_EVENT_BYTES, MAX_EVENTS};
 pub use store::idempotency::{MAX_RECORDED, MAX_RECORDED_BYTES, MAX_RECORDED_BYTES_EACH, MAX_RECORDED_EACH};

@@ -22,8 +22,17 @@ pub const STOP_TIMEOUT_MS: u64 = 120_000;
 /// Time after which a session that is being stopped on an offline agent no longer counts against its user's quota.
 /// Longer than a reboot of the agent's host.
 pub const OFFLINE_QUOTA_TIMEOUT_MS: u64 = 300_000;
-/// Time limit of custom actions.
+/// Time limit of custom actions that name a session, because the stop of that session waits behind them.
 pub const CUSTOM_ACTION_TIMEOUT_MS: u64 = 300_000;
+/// Number of leases under which a custom action is handed out, unless its sender sets another. A handler that ends its process then
+/// holds its queue for three TTLs.
+pub const DEFAULT_MAX_ATTEMPTS: u32 = 3;
+/// Maximum of that number.
+pub const MAX_ATTEMPTS: u32 = 100;
+/// Maximum number of earlier runs in the record of a command. Each change of the record logs them again.
+pub const MAX_EARLIER_RUNS: usize = 10;
+/// Maximum size of the error of such a run in bytes.
+pub const MAX_RUN_ERROR: usize = 500;
 /// Time by which a session's deadline is later than that of its command.
 pub const SESSION_MARGIN_MS: u64 = 5_000;
 

@@ -24,6 +24,7 @@ pub use crate::core::cluster::browser_access::FinishOrder;
 pub use crate::core::cluster::quotas::ChangeQuota;
 pub use crate::core::cluster::{AuditedRequest, InitCluster};
 pub use crate::core::commands::delivery::{CommandReport, OutcomeDetails};
+pub use crate::core::commands::execution::{CommandProgressed, Resign};
 pub use crate::core::commands::requests::CreateCommand;
 pub use crate::core::leases::queue::Campaign;
 pub use crate::core::logins::RenewLogin;
@@ -174,7 +175,7 @@ pub enum Operation {
     },
     /// Queues a command for an agent at the request of an operator.
     CreateCommand(CreateCommand),
-    /// Marks a command as sent. The gateway sends it only after this was applied.
+    /// Hands out a command that no other change set has handed out.
     CommandSent {
         id: CommandId,
         run: u32,
@@ -204,13 +205,13 @@ pub enum Operation {
         retryable: bool,
         details: OutcomeDetails,
     },
-    /// Handles a command that was not acknowledged or completed in time, or has expired.
+    /// Handles a command that was not acknowledged or completed in time, has expired, or has timed out.
     CommandOverdue {
         id: CommandId,
         /// Revision of the command that the reconciler saw. Ignored if the command has changed since.
         changed: Revision,
     },
-    /// Cancels a command that is not acknowledged yet.
+    /// Cancels a command, or asks its agent to stop it.
     CancelCommand { id: CommandId },
     /// Retries a command that failed, expired or was cancelled.
     RetryCommand { id: CommandId },
@@ -516,6 +517,12 @@ pub enum Operation {
     /// Sets the budget of all records, in bytes.
     #[serde(serialize_with = "Since::<3>::variant")]
     SetBudget(u64),
+    /// Stores the progress of a custom action.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    CommandProgressed(CommandProgressed),
+    /// Releases the lease of a replica that stops in order, and takes back the commands that it has not started.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    Resign(Resign),
 }
 
 impl Operation {
@@ -665,7 +672,7 @@ impl Operation {
                 run,
                 epoch,
                 attempt,
-            } => commands::delivery::sent(txn, id, *run, *epoch, *attempt),
+            } => commands::hand_out::sent(txn, id, *run, *epoch, *attempt),
             Self::CommandAcked(report) => commands::delivery::acked(txn, report),
             Self::CommandCompleted {
                 report,
@@ -688,6 +695,8 @@ impl Operation {
                 details,
             } => commands::delivery::failed(txn, report, error, *retryable, details),
             Self::CommandOverdue { id, changed } => commands::delivery::overdue(txn, id, *changed),
+            Self::CommandProgressed(op) => commands::execution::progressed(txn, op),
+            Self::Resign(op) => commands::execution::resign(txn, op),
             Self::CancelCommand { id } => commands::requests::cancel(txn, id),
             Self::RetryCommand { id } => commands::requests::retry(txn, id),
             Self::DeleteCommand(id) => commands::requests::delete(txn, id),

@@ -380,7 +380,11 @@ fn fail_commands(txn: &mut Txn<'_>) {
         .cloned()
         .collect();
     for command in open {
-        let failure = commands::failure(txn, REASON);
+        // The former cluster may have handed it out after the backup.
+        let failure = match command.custom() {
+            Some(_) => commands::failure(txn, &format!("{REASON}; {}", commands::MAY_HAVE_RUN)),
+            None => commands::failure(txn, REASON),
+        };
         let command = commands::finish(txn, &command, failure);
         sessions::commands::failed(txn, &command, REASON);
     }

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use regent_types::session::SessionState as StateKind;
 use regent_types::{
-    AgentId, CandidateId, ClusterId, CommandId, Epoch, HomeId, LeaseName, Principal, Revision, SessionName,
-    TokenId, UserId, UserName,
+    AgentId, CandidateId, ClusterId, Epoch, HomeId, LeaseName, Principal, Revision, SessionName, TokenId,
+    UserId, UserName,
 };
 
 use crate::actor::Identity;
@@ -26,9 +26,6 @@ use crate::store::idempotency::RecordedResults;
 use crate::store::index::{Indexes, SessionSummary};
 use crate::store::share::RecentValues;
 use crate::store::tables::{Stored, Tables};
-
-/// Maximum number of commands that [`State::deliverable`] returns.
-pub const MAX_DELIVERABLE: usize = 64;
 
 /// Memory of a record up to which it counts once in [`State::snapshot_cost`].
 const ORDINARY_RECORD_BYTES: u64 = 1_024;
@@ -211,6 +208,7 @@ impl State {
     /// Returns the open commands of an agent in queue order.
     pub fn queue(&self, agent: &AgentId) -> impl Iterator<Item = &Arc<Command>> {
         self.index
+            .commands
             .queue
             .get(agent)
             .into_iter()
@@ -220,7 +218,7 @@ impl State {
 
     /// Returns the number of open commands of an agent.
     pub fn queued(&self, agent: &AgentId) -> usize {
-        self.index.queue.get(agent).map_or(0, OrdMap::len)
+        self.index.commands.queue.get(agent).map_or(0, OrdMap::len)
     }
 
     /// Returns the commands whose `seq` is above this one, in the order of their creation.
@@ -252,56 +250,45 @@ impl State {
 
     /// Returns the number of open commands of all agents.
     pub fn open_commands(&self) -> usize {
-        self.index.open_commands()
+        self.index.commands.len()
     }
 
     /// Returns the first open command of a session on an agent, or of the commands without a session. The others wait
     /// for it.
     pub fn head_of_line(&self, agent: &AgentId, session: Option<&SessionName>) -> Option<&Arc<Command>> {
-        self.command(self.index.first_in_line(agent, session)?)
+        self.command(self.index.commands.first_in_line(agent, session)?)
     }
 
-    /// Returns the commands to send over the agent's leading connection now, in queue order. These are the first
-    /// commands of each session that were never sent, were not acknowledged in time, or were sent over an earlier
-    /// connection.
-    ///
-    /// Returns at most [`MAX_DELIVERABLE`], and none without a leading connection. The cost does not depend on the
-    /// number of commands that the agent is already executing.
-    pub fn deliverable(&self, agent: &AgentId, now: u64) -> Vec<Arc<Command>> {
-        let Some(leading) = self.agent(agent).and_then(|a| a.leading()) else {
-            return Vec::new();
-        };
-        let due = self.index.unsent.get(agent).into_iter();
-        let due = due.flat_map(OrdMap::values).filter_map(|id| self.head(id));
-        let due = due.filter(|command| command.backoff().is_some_and(|not_before| not_before.0 <= now));
-        let mut found: Vec<_> = due.take(MAX_DELIVERABLE).cloned().collect();
-        let before = ..(leading.epoch, (Revision(0), 0));
-        let after = (Epoch(leading.epoch.0.saturating_add(1)), (Revision(0), 0))..;
-        if let Some(in_flight) = self.index.in_flight.get(agent) {
-            let lost = in_flight.range(before).chain(in_flight.range(after));
-            let lost = lost.filter_map(|(_, id)| self.head(id));
-            found.extend(lost.take(MAX_DELIVERABLE).cloned());
-        }
-        found.sort_unstable_by_key(|command| command.seq);
-        found.truncate(MAX_DELIVERABLE);
-        found
+    /// Returns the open commands of an agent that name no session, in their order.
+    pub fn commands_without_session(&self, agent: &AgentId) -> impl Iterator<Item = &Arc<Command>> {
+        self.index
+            .commands
+            .line(agent, None)
+            .filter_map(|id| self.command(id))
     }
 
-    /// Returns the time at which the next backoff of the agent's commands ends.
-    pub fn next_wakeup(&self, agent: &AgentId) -> Option<u64> {
-        let backoffs = self.index.backoffs.get(agent)?;
-        let later = backoffs.iter().filter(|(at, _)| *at > self.now);
-        later
-            .filter(|(_, id)| self.head(id).is_some())
-            .map(|(at, _)| *at)
-            .next()
+    /// Returns the one of [`State::commands_without_session`] that is handed out.
+    pub fn running_command(&self, agent: &AgentId) -> Option<&Arc<Command>> {
+        self.head_of_line(agent, None).filter(|command| command.is_out())
     }
 
-    /// Returns the command if it is the first open one of its session.
-    fn head(&self, id: &CommandId) -> Option<&Arc<Command>> {
-        let command = self.command(id)?;
-        let first = self.head_of_line(&command.agent, command.session.as_ref())?;
-        (first.id == command.id).then_some(command)
+    /// Returns the number of [`State::commands_without_session`].
+    pub fn queued_without_session(&self, agent: &AgentId) -> usize {
+        self.index
+            .commands
+            .without_session
+            .get(agent)
+            .copied()
+            .unwrap_or(0)
+    }
+
+    /// Returns the agents that have [`State::commands_without_session`].
+    pub fn agents_with_commands(&self) -> impl Iterator<Item = &Arc<Agent>> {
+        self.index
+            .commands
+            .without_session
+            .keys()
+            .filter_map(|id| self.agent(id))
     }
 
     /// Returns the candidates for a lease in queue order.

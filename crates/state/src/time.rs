@@ -33,6 +33,9 @@ impl Timestamp {
 }
 
 impl Deadline {
+    /// The end of an interval without a limit.
+    pub const NEVER: Self = Self(u64::MAX);
+
     /// Returns the end of an interval that begins at this deadline.
     #[must_use]
     pub fn after(self, ms: u64) -> Self {
@@ -107,7 +110,9 @@ impl Correct for Timestamp {
 
 impl Correct for Deadline {
     fn correct(&mut self, correction: Correction) {
-        self.0 = self.0.saturating_add_signed(correction.by_ms);
+        if *self != Self::NEVER {
+            self.0 = self.0.saturating_add_signed(correction.by_ms);
+        }
     }
 }
 

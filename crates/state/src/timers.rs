@@ -61,7 +61,7 @@ impl State {
             due: Due::default(),
         };
         // Deadlines of responses run only while their agent has a leading connection, so each agent has its own index.
-        for (agent, deadlines) in &self.index.response_deadlines {
+        for (agent, deadlines) in &self.index.commands.response_deadlines {
             let is_leading = self.agent(agent).is_some_and(|agent| agent.leading().is_some());
             for (at, id) in deadlines {
                 if !is_leading || !search.continues_at(*at) {
@@ -106,7 +106,7 @@ impl Search<'_> {
     fn timer(&mut self, at: u64, timer: &Timer) {
         let state = self.state;
         match timer {
-            Timer::CommandExpiry(id) => self.command(at, id),
+            Timer::CommandStop(id) => self.command(at, id),
             Timer::Session(timer, name) => {
                 if let Some(session) = state.session(name) {
                     self.session(at, *timer, session);

@@ -97,6 +97,11 @@ impl<'a> Txn<'a> {
         self.state
     }
 
+    /// Returns the keys that were put or removed so far, each with its record from before the transaction.
+    pub(crate) fn written(&self) -> impl Iterator<Item = (&AnyKey, Option<&AnyRecord>)> {
+        self.journal.written()
+    }
+
     /// Returns the next queue position for a command.
     pub(crate) fn next_seq(&mut self) -> (Revision, u32) {
         let seq = (self.state.revision, self.seqs);

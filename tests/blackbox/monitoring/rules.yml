@@ -254,6 +254,23 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'regent_problems{instance="a:8000",code="commands_waiting",severity="warning"}'
+        values: '0+0x5 2+0x5'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: RegentCommandsWaiting
+        exp_alerts: []
+      - eval_time: 7m
+        alertname: RegentCommandsWaiting
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+            exp_annotations:
+              summary: "the commands of 2 agents have waited for three minutes"
+              runbook: docs/reference/alerts.md#regentcommandswaiting
+
+  - interval: 1m
+    input_series:
       - series: 'regent_audit_log_gaps_total{instance="a:8000"}'
         values: '0x9 1x10'
     alert_rule_test:

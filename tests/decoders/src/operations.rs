@@ -188,6 +188,7 @@ fn requests() -> Vec<Request> {
         action: Action::Custom("note".into()),
         payload: "{}".to_owned(),
         expires_ms: Some(60_000),
+        limits: regent_state::record::ExecutionLimits::default(),
     };
     vec![
         own(Operation::InitCluster(init)),

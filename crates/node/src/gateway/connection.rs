@@ -8,19 +8,21 @@
 //! proposing `AgentConnected`; the revision of that operation is its epoch. All its reports carry the epoch.
 //! Once a newer connection of the same replica joins, on any node, reports with the old epoch are rejected.
 //!
-//! Commands are read from the applied state. For each deliverable command the connection proposes
-//! `CommandSent`, and it sends the frame only after that operation is applied. Invariant: each (command, run,
-//! attempt) is sent at most once per connection.
+//! `commands` derives the frames of commands from the applied state. `reports` and `command_reports` turn the agent's frames into
+//! operations, and `malformed` answers those that cannot be read.
 
+mod command_reports;
 mod commands;
 mod effects;
+mod interim;
 mod leases;
+mod malformed;
 pub mod reports;
 mod streamspace;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use regent_state::{Rejection, State};
+use regent_state::{Operation, Rejection, State};
 use regent_types::frame::{
     AgentFrame, CLOSE_SUPERSEDED, Empty, Envelope, FrameError, Hello, MAX_BOOTS, Members, PROTOCOL, Reason,
     ServerFrame, Welcome,
@@ -28,7 +30,10 @@ use regent_types::frame::{
 use regent_types::json_text;
 use regent_types::{CommandId, Epoch, FencingToken, LeaseName, ReplicaName, Revision, Time, stream};
 
+use self::commands::Dispatch;
+pub(super) use self::commands::MAX_SENT_AT_ONCE;
 pub(super) use self::effects::{ConnectionParams, Effect, JoinRequest, JoinResult, Protocol};
+use self::interim::InterimReports;
 use self::streamspace::Streamspace;
 use super::report_queues::ReportQueues;
 use crate::api::registration;
@@ -40,10 +45,6 @@ pub(super) const HELLO_TIMEOUT_MS: u64 = 2_000;
 const V2_STALE_MS: u64 = 45_000;
 /// Maximum length of the runtime id in `hello`, in bytes. It is stored with the agent.
 const MAX_RUNTIME_ID: usize = 512;
-/// Consecutive malformed frames after which the connection is closed, so that the agent reconnects.
-const MAX_MALFORMED: u32 = 20;
-/// Commands dispatched at the same time. Further commands stay in the cluster's queue, not in the agent's.
-const MAX_DISPATCHES: usize = 64;
 /// Close code: this node is stopping or has lost its quorum; connect to another node.
 pub(super) const CLOSE_GOING_AWAY: u16 = 1001;
 /// Close code: the connection is not permitted or violates the protocol.
@@ -70,17 +71,6 @@ enum ConnectionPhase {
     Closed,
 }
 
-/// Dispatch state of a deliverable command.
-#[derive(Debug, Clone, Copy)]
-enum DispatchState {
-    /// `CommandSent` is in flight.
-    InFlight,
-    /// `CommandSent` was decided at this revision, which this node may not have applied yet.
-    DecidedAt(Revision),
-    /// The dispatch failed. It is retried at this time.
-    RetryAt(u64),
-}
-
 /// State machine of one connection.
 #[derive(Debug)]
 pub(super) struct Connection {
@@ -90,8 +80,12 @@ pub(super) struct Connection {
     /// applied state has ended the connection.
     disconnect_epoch: Option<Epoch>,
     reports: ReportQueues,
-    dispatches: BTreeMap<CommandId, DispatchState>,
-    next_dispatch_at: Option<u64>,
+    interim: InterimReports,
+    /// Release of the agent's own lease, which waits for the earlier reports.
+    resignation: Option<Operation>,
+    dispatch: Dispatch,
+    /// True while the socket has no room for a round of commands.
+    is_congested: bool,
     received_at: u64,
     /// True if the connection has reported a missed heartbeat.
     is_silent: bool,
@@ -138,8 +132,10 @@ impl Connection {
             },
             disconnect_epoch: None,
             reports: ReportQueues::default(),
-            dispatches: BTreeMap::new(),
-            next_dispatch_at: None,
+            interim: InterimReports::default(),
+            resignation: None,
+            dispatch: Dispatch::default(),
+            is_congested: false,
             received_at: now,
             is_silent: false,
             next_ping_at,
@@ -184,7 +180,8 @@ impl Connection {
                     Some(stale),
                     self.silent_at(),
                     Some(self.next_ping_at),
-                    self.next_dispatch_at,
+                    self.dispatch.next_at,
+                    self.interim.next_due(),
                     self.next_campaign_retry(),
                     self.renewal_retry_at,
                 ]
@@ -210,6 +207,11 @@ impl Connection {
         self.supports_streams
     }
 
+    /// Pauses or resumes the sending of commands. Further ones stay in the cluster's queue, not in the socket's.
+    pub(super) fn set_congested(&mut self, is_congested: bool) {
+        self.is_congested = is_congested;
+    }
+
     /// Handles a WebSocket ping or pong.
     pub(super) fn on_activity(&mut self, now: u64) {
         self.received(now);
@@ -218,9 +220,9 @@ impl Connection {
     /// Handles a text frame.
     pub(super) fn on_text(&mut self, text: &str, now: u64, wall: Time, state: &State) {
         self.received(now);
-        let frame = match self.parse(text) {
+        let frame = match self.parse(text, wall) {
             Ok(frame) => frame,
-            Err(error) => return self.on_malformed(&error),
+            Err(error) => return self.on_malformed(text, &error, wall, state),
         };
         self.malformed = 0;
         match (&self.phase, frame) {
@@ -276,47 +278,17 @@ impl Connection {
     }
 
     /// Parses a frame. Translates it first, unless the agent is known to speak Regent's protocol.
-    fn parse(&mut self, text: &str) -> Result<Option<AgentFrame>, FrameError> {
+    fn parse(&mut self, text: &str, wall: Time) -> Result<Option<AgentFrame>, FrameError> {
         let mut envelope = Envelope::parse(text)?;
-        if !matches!(
-            self.phase,
-            ConnectionPhase::Joined {
-                protocol: Protocol::Regent,
-                ..
-            }
-        ) {
+        if self.protocol() != Some(Protocol::Regent) {
             super::streamspace::translate(&mut envelope, |session| self.streamspace.identify(session))?;
         }
         let kind = envelope.kind.clone();
         let frame = envelope.into_frame()?;
         if frame.is_none() {
-            let reason = if kind.starts_with("vnc_") {
-                "vnc"
-            } else {
-                "unknown"
-            };
-            metrics::counter!("regent_agent_frames_ignored_total", "reason" => reason).increment(1);
-            tracing::debug!(kind, "ignored a frame of unknown type");
+            self.on_unknown_type(&kind, wall);
         }
         Ok(frame)
-    }
-
-    /// Ignores a binary frame. The protocol has none.
-    pub(super) fn on_binary(&mut self, now: u64) {
-        self.received(now);
-        metrics::counter!("regent_agent_frames_ignored_total", "reason" => "binary").increment(1);
-    }
-
-    fn on_malformed(&mut self, error: &FrameError) {
-        metrics::counter!("regent_agent_frames_ignored_total", "reason" => "malformed").increment(1);
-        tracing::debug!(%error, "ignored a malformed frame");
-        self.malformed += 1;
-        if self.malformed >= MAX_MALFORMED {
-            self.close(
-                CLOSE_POLICY,
-                format!("{MAX_MALFORMED} consecutive frames were malformed: {error}"),
-            );
-        }
     }
 
     fn join(&mut self, hello: Hello, frame: &str) {
@@ -432,7 +404,8 @@ impl Connection {
                 self.next_ping_at = now + self.params.heartbeat_ms;
                 // The grant counts as the first renewal.
                 self.renewed_at = Some(now);
-                self.dispatches.clear();
+                self.dispatch = Dispatch::default();
+                self.interim = InterimReports::default();
                 let platform = state.agent(&self.params.agent).map(|agent| &*agent.platform);
                 self.wants_shutdown = protocol == Protocol::StreamSpace && platform == Some("docker");
                 if protocol == Protocol::StreamSpace {
@@ -524,39 +497,7 @@ impl Connection {
         if agent.leading().is_none_or(|leading| leading.epoch != epoch) {
             return; // standby replicas receive no commands
         }
-        self.dispatches.retain(|_, dispatch| match dispatch {
-            DispatchState::InFlight => true,
-            DispatchState::DecidedAt(revision) => *revision > state.revision(),
-            DispatchState::RetryAt(at) => *at > now,
-        });
-        for command in state.deliverable(&self.params.agent, cluster_now) {
-            if self.dispatches.len() >= MAX_DISPATCHES {
-                break;
-            }
-            if self.dispatches.contains_key(&command.id) {
-                continue;
-            }
-            self.dispatches
-                .insert(command.id.clone(), DispatchState::InFlight);
-            self.effects.push(Effect::Dispatch {
-                id: command.id.clone(),
-                run: command.run,
-                attempt: command.attempts + 1,
-                epoch,
-            });
-        }
-        let due = state
-            .next_wakeup(&self.params.agent)
-            .filter(|at| *at > cluster_now);
-        let retries = self.dispatches.values().filter_map(|dispatch| match dispatch {
-            DispatchState::RetryAt(at) => Some(*at),
-            DispatchState::InFlight | DispatchState::DecidedAt(_) => None,
-        });
-        self.next_dispatch_at = due
-            .map(|at| now + (at - cluster_now) + 1)
-            .into_iter()
-            .chain(retries)
-            .min();
+        self.dispatch(state, epoch, now, cluster_now, wall);
     }
 
     /// Handles timeouts and sends pings.
@@ -599,10 +540,9 @@ impl Connection {
                         self.effects.push(Effect::Ping);
                     }
                 }
-                if self.next_dispatch_at.is_some_and(|at| now >= at) {
-                    // `socket` calls `on_state` after each timer, which dispatches due commands.
-                    self.next_dispatch_at = None;
-                }
+                self.report_due(now);
+                // `socket` calls `on_state` after each timer, which dispatches due commands.
+                self.dispatch.next_at.take_if(|at| now >= *at);
             }
         }
     }
@@ -610,11 +550,7 @@ impl Connection {
     /// Pings the agent, because a new connection wants to join with the same agent id and replica name. If the
     /// agent answers, another process uses its identity, and the new connection is rejected.
     pub(super) fn on_probe(&mut self, wall: Time) {
-        if let ConnectionPhase::Joined {
-            protocol: Protocol::StreamSpace,
-            ..
-        } = self.phase
-        {
+        if self.protocol() == Some(Protocol::StreamSpace) {
             self.send(&ServerFrame::Ping(Empty {}), wall);
         } else {
             self.effects.push(Effect::Ping);
@@ -688,15 +624,17 @@ impl Connection {
     }
 
     fn send(&mut self, frame: &ServerFrame, wall: Time) {
-        let v2 = matches!(
-            self.phase,
-            ConnectionPhase::Joined {
-                protocol: Protocol::StreamSpace,
-                ..
-            }
-        );
+        let v2 = self.protocol() == Some(Protocol::StreamSpace);
         self.effects
             .push(Effect::Send(frame.to_text((!v2).then_some(wall))));
+    }
+
+    /// Returns the protocol of a connection that has joined.
+    fn protocol(&self) -> Option<Protocol> {
+        let ConnectionPhase::Joined { protocol, .. } = self.phase else {
+            return None;
+        };
+        Some(protocol)
     }
 
     fn stale_ms(&self) -> u64 {

@@ -131,6 +131,7 @@ impl FuzzCluster {
                 action: Action::Custom("note".into()),
                 payload: r#"{"n":1}"#.to_owned(),
                 expires_ms: None,
+                limits: regent_state::record::ExecutionLimits::default(),
             };
             cluster
                 .propose_as_admin(Operation::CreateCommand(command))
@@ -233,7 +234,7 @@ impl FuzzCluster {
                 };
                 let applied = self.propose_as_node(sent);
                 let decided = Ok((self.state.revision(), applied));
-                connection.on_dispatch_result((id, run, attempt, epoch), decided, (&self.state, now, wall));
+                connection.on_dispatch_result(id, epoch, decided, now);
             }
             Effect::Campaign {
                 name,

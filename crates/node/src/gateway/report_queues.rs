@@ -62,6 +62,11 @@ impl ReportQueues {
         next.and_then(|subject| self.start(subject))
     }
 
+    /// Returns true if all reports are decided.
+    pub(super) fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
     /// Returns whether another frame may be read.
     pub(super) fn has_room(&self) -> bool {
         self.count < MAX_REPORTS

@@ -5,12 +5,13 @@
 //! joined several with newlines, and its agents could not parse them.
 
 use std::collections::BTreeMap;
+use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::ws::{CloseFrame, Message, Utf8Bytes, WebSocket};
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use futures::stream::{FuturesUnordered, SplitSink, SplitStream};
 use futures::{FutureExt, SinkExt, StreamExt};
 use regent_raft::time::system::boot_ms;
@@ -26,7 +27,7 @@ use tokio::time::Instant;
 use tracing::Span;
 use tracing::field::display;
 
-use super::connection::{Connection, ConnectionParams, Effect, JoinResult};
+use super::connection::{Connection, ConnectionParams, Effect, JoinResult, MAX_SENT_AT_ONCE};
 use super::report_queues::ReportSubject;
 use super::{Gateway, admission, duplicate_agents};
 use crate::agents::registry::{ConnectionGuard, ProbeResult, StreamRequests, WakeReason};
@@ -35,7 +36,7 @@ use crate::leases::keepalive::KeepaliveError;
 use crate::leases::waiters::WaiterGuard;
 use crate::traces;
 
-/// Queued frames per agent. One round dispatches at most 64 commands.
+/// Queued frames per agent. Commands leave half of it to the others.
 const SEND_QUEUE: usize = 256;
 /// Operations of one connection that are in flight. At this limit its frames are not read.
 const MAX_IN_FLIGHT: usize = 1_024;
@@ -63,7 +64,7 @@ type ProposalResult = Result<(Revision, Applied), String>;
 enum Completion {
     Joined(JoinResult),
     Reported(ReportSubject, Result<Applied, String>),
-    Dispatched((CommandId, u32, u32, Epoch), ProposalResult),
+    Dispatched(CommandId, Epoch, ProposalResult),
     Renewed(LeaseName, FencingToken, Option<u64>, Result<u64, KeepaliveError>),
     Campaigned(LeaseName, ProposalResult),
 }
@@ -91,16 +92,23 @@ pub(super) async fn run(
         joining: false,
         place: Some(place),
         close_reason: None,
+        has_unread_bytes: false,
     };
     driver.serve(&mut stream, &guard).await;
 
     // The writer ends after it has written the queued frames.
     driver.queue = None;
+    let has_unread_bytes = driver.has_unread_bytes;
     let finish_closing = async {
         let _ = writer.await;
         // Reads until the agent closes. Closing a socket with unread bytes resets it, and the agent would not
         // receive the close reason.
-        let rest = async { while let Some(Ok(_)) = stream.next().await {} };
+        let rest = async {
+            while let Some(Ok(_)) = stream.next().await {}
+            if has_unread_bytes {
+                std::future::pending::<()>().await;
+            }
+        };
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, rest).await;
     };
     let reason = driver
@@ -119,6 +127,7 @@ pub(super) async fn run(
             driver.connection.releases_on_disconnect(),
         );
     }
+    let held = driver.connection.take_held_reports();
     // Cancels operations in flight. They may still be applied.
     drop(driver);
     let Some(epoch) = final_epoch else {
@@ -136,10 +145,13 @@ pub(super) async fn run(
     };
     // After the stale time the lease clock ends the connection anyway.
     let timeout = gateway.api.options().stale_after;
-    let ((), decided) = tokio::join!(
-        finish_closing,
-        propose_until(&gateway, node_request(&gateway, operation), timeout)
-    );
+    let propose = |operation, timeout| propose_until(&gateway, node_request(&gateway, operation), timeout);
+    let disconnect = async {
+        // Reports of a closed connection do not count, so these go first.
+        join_all(held.into_iter().map(|report| propose(report, PROPOSAL_TIMEOUT))).await;
+        propose(operation, timeout).await
+    };
+    let ((), decided) = tokio::join!(finish_closing, disconnect);
     if let Err(error) = decided {
         tracing::warn!(
             error,
@@ -165,6 +177,8 @@ struct ConnectionDriver {
     place: Option<OwnedSemaphorePermit>,
     /// Reason why this node closed the connection.
     close_reason: Option<String>,
+    /// True if the socket has bytes that cannot be read as frames.
+    has_unread_bytes: bool,
 }
 
 impl ConnectionDriver {
@@ -200,12 +214,16 @@ impl ConnectionDriver {
                         metrics::counter!("regent_agent_frames_total", "direction" => "in").increment(1);
                         self.connection.on_text(&text, boot_ms(), wall_now(), &node.view().state);
                     }
-                    Some(Ok(Message::Binary(_))) => self.connection.on_binary(boot_ms()),
+                    Some(Ok(Message::Binary(_))) => self.connection.on_binary(boot_ms(), wall_now()),
                     Some(Ok(Message::Ping(_) | Message::Pong(_))) => self.connection.on_activity(boot_ms()),
                     Some(Ok(Message::Close(frame))) => {
                         self.close_reason = frame.filter(|frame| !frame.reason.is_empty()).map(|frame| format!("the agent closed its connection: {}", frame.reason));
                         self.connection.on_closed();
                         return;
+                    }
+                    Some(Err(error)) if is_oversized(&error) => {
+                        self.has_unread_bytes = true;
+                        self.connection.on_oversized();
                     }
                     Some(Err(error)) => {
                         tracing::info!(%error, "connection to the agent broke");
@@ -249,6 +267,9 @@ impl ConnectionDriver {
     fn refresh(&mut self) {
         let node = self.gateway.api.node();
         let view = node.view();
+        let room = self.queue.as_ref().map_or(0, mpsc::Sender::capacity);
+        self.connection
+            .set_congested(room < SEND_QUEUE / 2 + MAX_SENT_AT_ONCE);
         self.connection
             .on_state(&view.state, boot_ms(), node.cluster_now(), wall_now());
     }
@@ -330,12 +351,10 @@ impl ConnectionDriver {
                     epoch,
                     attempt,
                 };
-                let span = traces::dispatch(&gateway.api.node().view().state, &id, run, attempt);
                 let work = async move {
                     let decided =
                         propose_until(&gateway, node_request(&gateway, operation), PROPOSAL_TIMEOUT).await;
-                    record_failure(&span, &decided);
-                    Completion::Dispatched((id, run, attempt, epoch), decided)
+                    Completion::Dispatched(id, epoch, decided)
                 };
                 self.work.push(work.boxed());
             }
@@ -457,9 +476,8 @@ impl ConnectionDriver {
                     .on_join_result(joined, now, wall, &node.view().state);
             }
             Completion::Reported(subject, decided) => self.connection.on_report_result(&subject, decided),
-            Completion::Dispatched(dispatched, decided) => {
-                self.connection
-                    .on_dispatch_result(dispatched, decided, (&node.view().state, now, wall));
+            Completion::Dispatched(id, epoch, decided) => {
+                self.connection.on_dispatch_result(id, epoch, decided, now)
             }
             Completion::Renewed(name, token, seq, result) => {
                 if result.is_err() && node.check_available().is_err() {
@@ -498,6 +516,11 @@ async fn next_message(
         guard.answer_probes(ProbeResult::Answered);
     }
     message
+}
+
+fn is_oversized(error: &axum::Error) -> bool {
+    let cause = error.source().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(tungstenite::Error::Capacity(_)))
 }
 
 /// Writes the queued frames, and requests for streams while no frame is queued. The requests have their own queue, so that

@@ -181,6 +181,8 @@ codes! {
          their template a `placement`";
     DrainUnfinished, "drain_unfinished", "agent", Warning, MAINTENANCE,
         "wait for their owners, or move or end them with `regent agent drain {id} --deadline DURATION`";
+    CommandsWaiting, "commands_waiting", "agent", Warning, NONE,
+        "remove the cause that the message names, or cancel the commands; `regent command list --agent {id}` shows them";
     NoIsolation, "no_isolation", "agent", Warning, NONE,
         "unless these users trust each other, start the agent with `--isolation sandbox`";
     SessionWithoutAgent, "session_without_agent", "session", Error, RESTART,

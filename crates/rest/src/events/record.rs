@@ -34,6 +34,7 @@ pub(super) fn view<'a>(record: &'a AnyRecord, state: &State) -> Option<EventReco
         AnyRecord::Agent(record) => {
             let mut agent = agents::view(record, state);
             texts.insert("metadata", take(&mut agent.metadata));
+            agent.queue = None;
             without("drain", without("activeSessions", json!(agent)))
         }
         AnyRecord::Command(record) => {

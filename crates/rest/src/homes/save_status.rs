@@ -121,13 +121,15 @@ pub(crate) fn drain(state: &State, agent: &Agent) -> DrainStatus {
     });
     // An older state lists no idle homes, because they have no reason to move yet.
     let is_current = state.revision() >= agent.changed;
+    let running = state.running_command(&agent.id);
+    let running = running.map(|command| format!("command {} ({}) is running", command.id, command.action));
     DrainStatus {
-        complete: is_current && agent.allocated.live() == 0 && homes.is_empty(),
+        complete: is_current && agent.allocated.live() == 0 && homes.is_empty() && running.is_none(),
         homes: homes.len(),
         unsaved_homes: state.unsaved_homes(&agent.id),
-        details: homes
-            .iter()
-            .filter_map(describe)
+        details: running
+            .into_iter()
+            .chain(homes.iter().filter_map(describe))
             .chain(kept)
             .chain(stranded)
             .take(MAX_NAMED)

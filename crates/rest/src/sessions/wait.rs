@@ -36,7 +36,10 @@ pub(crate) async fn settle(
 ) -> Option<(View, Arc<Session>)> {
     let is_settled =
         |state: &State| latest(state, created).is_none_or(|session| !session.state.is_transitional());
-    let read = wait.until(request, revision, &is_settled).await?;
+    let changes = &mut request.api.node().applied();
+    let read = wait
+        .until(&request.api, &request.caller, changes, revision, &is_settled)
+        .await?;
     let session = latest(read.state(), created)?.clone();
     read.may(Permission::ReadSession(&session))
         .then_some((read.view, session))

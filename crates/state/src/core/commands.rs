@@ -1,12 +1,13 @@
 //! Commands for agents.
 //!
-//! Each agent has a queue; commands of one session run strictly one after another. Within a run, the state of a command
-//! only moves forward: pending, sent, acknowledged, ended (`delivery`). A new run starts after a retryable failure, or
-//! when an operator retries the command (`requests`). `reactions` applies the outcome to its session.
+//! Each agent has a queue with *lines*: one for each session, and one for the commands without a session. Commands of a line run
+//! strictly one after another. Within a run, the state of a command only moves forward: pending, sent (`hand_out`), acknowledged,
+//! ended (`delivery`). A new run starts after a retryable failure, or when an operator retries the command (`requests`).
+//! `execution` decides what can end a custom action, and `reactions` applies the outcome of any other to its session.
 
 use std::sync::Arc;
 
-use regent_types::{AgentId, CommandId, Revision, SessionName, StartId};
+use regent_types::{AgentId, CommandId, Epoch, Revision, SessionName, StartId};
 
 use crate::limits::{MAX_COMMANDS, MAX_COMMANDS_EACH, cut};
 use crate::reactions;
@@ -16,9 +17,19 @@ use crate::store::tables::EventKind;
 use crate::txn::Txn;
 
 pub(crate) mod delivery;
+pub(crate) mod execution;
+pub(crate) mod hand_out;
 pub(crate) mod record;
 pub(crate) mod requests;
 pub(crate) mod trim;
+
+/// Feature level from which change sets hand commands out by themselves, and custom actions follow `execution`. A gateway of an
+/// earlier version sends only the commands that it has asked for.
+pub const LEVEL: u32 = 3;
+/// Epoch of a command that was sent before, and waits to be handed out again.
+const NO_CONNECTION: Epoch = Epoch(0);
+/// End of the error of a custom action whose outcome the cluster cannot know.
+pub(crate) const MAY_HAVE_RUN: &str = "it may have run";
 
 /// Properties of a new command.
 #[derive(Debug)]
@@ -121,10 +132,23 @@ pub(crate) fn finish(txn: &mut Txn<'_>, command: &Command, state: CommandState) 
     )
 }
 
+/// Fails an open command without a report of its agent. The error of a custom action says if it may have run.
+pub(crate) fn abort(txn: &mut Txn<'_>, command: &Command, error: &str) -> Arc<Command> {
+    let is_lost = command
+        .execution()
+        .is_some_and(|execution| execution.may_have_run);
+    let state = if command.custom().is_some() && (command.attempts > 0 || is_lost) {
+        failure(txn, &format!("{error}; {MAY_HAVE_RUN}"))
+    } else {
+        failure(txn, error)
+    };
+    finish(txn, command, state)
+}
+
 /// Returns the state of a command that is cancelled now.
 pub(crate) fn cancelled(txn: &Txn<'_>, reason: &str) -> CommandState {
     CommandState::Cancelled {
-        reason: reason.into(),
+        reason: cut(reason.to_owned()).into(),
         at: txn.now(),
     }
 }

@@ -149,6 +149,13 @@ pub(crate) fn revoke(txn: &mut Txn<'_>, name: &LeaseName, reason: &str) -> Appli
     Ok(stop_renewals(txn, lease, reason).into())
 }
 
+/// Revokes `agent/{id}` if it is held, so that a replica which returns does not continue the commands that have failed meanwhile.
+pub(crate) fn revoke_of_agent(txn: &mut Txn<'_>, agent: &AgentId, reason: &str) {
+    if let Some(lease) = txn.state().lease(&LeaseName::of_agent(agent)).cloned() {
+        stop_renewals(txn, lease, reason);
+    }
+}
+
 /// Ends a lease immediately, although its holder may still act.
 pub(crate) fn force_release(txn: &mut Txn<'_>, name: &LeaseName, reason: &str) -> Applied {
     let lease = find_as_operator(txn, name)?;

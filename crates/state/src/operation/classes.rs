@@ -33,6 +33,7 @@ impl Operation {
             | Self::CreateCommand(_)
             | Self::CommandSent { .. }
             | Self::CommandAcked(_)
+            | Self::CommandProgressed(_)
             | Self::CommandCompleted { .. } => true,
             _ => false,
         }

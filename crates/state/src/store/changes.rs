@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::idempotency::RecordedResult;
 use super::tables::{AnyKey, AnyRecord, EventKind, Tables};
 use crate::outcome::Applied;
-use crate::record::{Agent, Command, CommandState, Payload, Saves, Session};
+use crate::record::{Agent, Command, CommandState, Saves, Session};
 use crate::usage::NewUsage;
 
 /// Position in [`ChangeSet::puts`].
@@ -112,13 +112,11 @@ impl CommandChange {
     pub(crate) fn between(stored: &Command, command: &Command) -> Option<Box<Self>> {
         let has_same_result =
             !matches!(stored.state, CommandState::Completed { .. }) || stored.state == command.state;
-        if stored.custom().is_none() || stored.payload != command.payload || !has_same_result {
+        if stored.custom()?.json != command.custom()?.json || !has_same_result {
             return None;
         }
-        let mut change = Command {
-            payload: Payload::None,
-            ..command.clone()
-        };
+        let mut change = command.clone();
+        change.custom_mut()?.json = ArcStr::new();
         if let (CommandState::Completed { .. }, CommandState::Completed { result, .. }) =
             (&stored.state, &mut change.state)
         {
@@ -134,7 +132,9 @@ impl CommandChange {
     /// Undoes [`Self::between`]. Both versions then share the payload in memory.
     pub(crate) fn with_texts_of(self, stored: &Command) -> Command {
         let mut command = self.0;
-        command.payload = stored.payload.clone();
+        if let (Some(custom), Some(stored)) = (command.custom_mut(), stored.custom()) {
+            custom.json = stored.json.clone();
+        }
         if matches!(stored.state, CommandState::Completed { .. }) {
             command.state = stored.state.clone();
         }
@@ -175,7 +175,7 @@ pub(crate) enum EventRecord {
     Put(PutIndex),
     /// A record that was removed, only read, or changed again afterwards.
     Whole(AnyRecord),
-    /// Such a version of a custom command.
+    /// Such a version of a custom command. If the set creates that command, its put has the texts.
     #[serde(serialize_with = "Since::<3>::variant")]
     Command(Box<CommandChange>),
     /// Such a version of an agent, or of the saves of a home.

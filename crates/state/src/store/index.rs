@@ -6,6 +6,7 @@
 //! A change set stores its records in another order than the rules have written them. So a unique value, such as a name, can
 //! reach its new record before it has left the old one.
 
+mod commands;
 mod discarded;
 pub(crate) mod load;
 pub(crate) mod texts;
@@ -17,22 +18,24 @@ use imbl::{OrdMap, OrdSet};
 
 use regent_types::session::SessionState as StateKind;
 use regent_types::{
-    AgentId, CandidateId, CommandId, Epoch, HomeId, HomeName, LeaseName, Principal, Revision, SessionName,
-    TokenId, UserId,
+    AgentId, CandidateId, CommandId, HomeId, HomeName, LeaseName, Principal, Revision, SessionName, TokenId,
+    UserId,
 };
 
+use self::commands::OpenCommands;
 use self::discarded::Discarded;
 use self::load::Load;
 use self::texts::Texts;
 use crate::record::{
-    Agent, ApiToken, Candidate, Command, CommandState, Home, Lease, Origin, OriginPosition, Saves, Session,
-    SessionTimer, Subject, Timestamp,
+    Agent, ApiToken, Candidate, Command, Home, Lease, Origin, OriginPosition, Saves, Session, SessionTimer,
+    Subject, Timestamp,
 };
 
 /// A rule that becomes due at some time, and its record. `crate::timers` returns the operation for each.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Timer {
-    CommandExpiry(CommandId),
+    /// The expiry or the timeout of a command.
+    CommandStop(CommandId),
     Session(SessionTimer, SessionName),
     /// The deadline of a drain.
     Drain(AgentId),
@@ -47,8 +50,6 @@ pub(crate) enum Timer {
 type AgentTimer = fn(&Agent) -> Option<(u64, Timer)>;
 /// Position of a command in its queue.
 pub(crate) type QueuePosition = (Revision, u32);
-/// Key of a line: the commands of one session, or those without a session. Commands of a line run one after another.
-type Line = (AgentId, Option<SessionName>);
 /// Positions before and after all commands.
 const FIRST: QueuePosition = (Revision(0), 0);
 const LAST: QueuePosition = (Revision(u64::MAX), u32::MAX);
@@ -77,10 +78,7 @@ pub(crate) struct Indexes {
     /// Sum of [`Session::bytes`] per user.
     pub(crate) session_bytes_of_user: OrdMap<UserId, u64>,
     pub(crate) origins_of_user: OrdMap<UserId, OrdSet<OriginPosition>>,
-    /// Open commands.
-    pub(crate) queue: OrdMap<AgentId, OrdMap<QueuePosition, CommandId>>,
-    /// Open commands by line and position. One map for all lines, because a map of its own takes 600 bytes.
-    lines: OrdMap<(Line, QueuePosition), CommandId>,
+    pub(crate) commands: OpenCommands,
     /// All commands by position, which is the order of their creation. It has the records, so that a filter needs no lookups.
     pub(crate) by_position: OrdMap<QueuePosition, Arc<Command>>,
     /// All commands by session and position.
@@ -88,15 +86,6 @@ pub(crate) struct Indexes {
     /// Commands with custom actions by their sender, including ended ones.
     pub(crate) by_sender: OrdMap<UserId, OrdMap<QueuePosition, CommandId>>,
     pub(crate) texts: Texts,
-    /// Open commands that wait to be sent or resent.
-    pub(crate) unsent: OrdMap<AgentId, OrdMap<QueuePosition, CommandId>>,
-    /// The subset of `unsent` that waits for a backoff.
-    pub(crate) backoffs: OrdMap<AgentId, OrdSet<(u64, CommandId)>>,
-    /// Open commands by the connection that carried them.
-    pub(crate) in_flight: OrdMap<AgentId, OrdMap<(Epoch, QueuePosition), CommandId>>,
-    /// Deadline for the agent's next response. Per agent, because deadlines of offline agents do not count and need not
-    /// be visited.
-    pub(crate) response_deadlines: OrdMap<AgentId, OrdSet<(u64, CommandId)>>,
     /// Ended commands, by end time.
     pub(crate) ended_commands: OrdSet<(Timestamp, CommandId)>,
     pub(crate) homes_of_user: OrdMap<UserId, OrdMap<HomeName, HomeId>>,
@@ -124,18 +113,6 @@ impl Indexes {
     pub(crate) fn commands_of(&self, session: &SessionName) -> impl Iterator<Item = &CommandId> {
         let all = (session.clone(), FIRST)..=(session.clone(), LAST);
         self.by_session.range(all).map(|(_, id)| id)
-    }
-
-    /// Returns the number of open commands.
-    pub(crate) fn open_commands(&self) -> usize {
-        self.lines.len()
-    }
-
-    /// Returns the first open command of a session on an agent, or of the commands without a session.
-    pub(crate) fn first_in_line(&self, agent: &AgentId, session: Option<&SessionName>) -> Option<&CommandId> {
-        let line = (agent.clone(), session.cloned());
-        let ((found, _), id) = self.lines.get_next(&(line.clone(), FIRST))?;
-        (*found == line).then_some(id)
     }
 
     pub(super) fn change_candidate(&mut self, old: Option<&Candidate>, new: Option<&Candidate>) {
@@ -329,105 +306,58 @@ impl Indexes {
     }
 
     pub(super) fn change_command(&mut self, old: Option<&Command>, new: Option<&Arc<Command>>) {
-        if let Some(old) = old {
-            self.remove_command(old);
+        if let (Some(before), Some(after)) = (old, new)
+            && before.seq != after.seq
+        {
+            self.change_command(old, None);
+            return self.change_command(None, new);
         }
-        if let Some(new) = new {
-            self.add_command(new);
+        match (old, new) {
+            (_, Some(new)) => {
+                self.by_position.insert(new.seq, new.clone());
+                if let (None, Some(session)) = (old, &new.session) {
+                    self.by_session.insert((session.clone(), new.seq), new.id.clone());
+                }
+            }
+            (Some(old), None) => {
+                self.by_position.remove(&old.seq);
+                if let Some(session) = &old.session {
+                    self.by_session.remove(&(session.clone(), old.seq));
+                }
+            }
+            (None, None) => {}
         }
+        let new = new.map(Arc::as_ref);
+        let end = |command: &Command| Some((command.state.ended_at()?, command.id.clone()));
+        change_in_set(&mut self.ended_commands, old.and_then(end), new.and_then(end));
+        self.change_sent_command(old, new);
+        self.change_open_command(old, new);
     }
 
-    fn add_command(&mut self, command: &Arc<Command>) {
-        let id = &command.id;
-        self.by_position.insert(command.seq, command.clone());
-        if let Some(session) = &command.session {
-            self.by_session.insert((session.clone(), command.seq), id.clone());
-        }
-        self.add_to_sender(command);
-        if let Some(at) = command.state.ended_at() {
-            self.ended_commands.insert((at, id.clone()));
-        } else {
-            self.add_open_command(command);
-        }
-    }
-
-    /// Adds a command to those of its sender, if it has one.
-    pub(crate) fn add_to_sender(&mut self, command: &Command) {
-        if let Some(custom) = command.custom() {
+    /// Updates the commands of a sender. Both versions have the same position.
+    pub(crate) fn change_sent_command(&mut self, old: Option<&Command>, new: Option<&Command>) {
+        let Some((command, custom)) = new.or(old).and_then(|command| Some((command, command.custom()?)))
+        else {
+            return;
+        };
+        if old.is_none() {
             let sent = self.by_sender.entry(custom.sender_id).or_default();
             sent.insert(command.seq, command.id.clone());
-            self.texts.add(command);
-        }
-    }
-
-    /// Adds a command to the indexes of open commands.
-    pub(crate) fn add_open_command(&mut self, command: &Command) {
-        let id = &command.id;
-        self.queue
-            .entry(command.agent.clone())
-            .or_default()
-            .insert(command.seq, id.clone());
-        self.lines.insert((line(command), command.seq), id.clone());
-        if command.backoff().is_some() {
-            self.unsent
-                .entry(command.agent.clone())
-                .or_default()
-                .insert(command.seq, id.clone());
-        }
-        if let Some(at) = backoff_end(command) {
-            self.backoffs
-                .entry(command.agent.clone())
-                .or_default()
-                .insert((at, id.clone()));
-        }
-        if let Some(epoch) = in_flight_epoch(command) {
-            self.in_flight
-                .entry(command.agent.clone())
-                .or_default()
-                .insert((epoch, command.seq), id.clone());
-        }
-        if let Some(at) = expiry(command) {
-            self.timers.insert((at.0, Timer::CommandExpiry(id.clone())));
-        }
-        if let Some(at) = response_deadline(command) {
-            self.response_deadlines
-                .entry(command.agent.clone())
-                .or_default()
-                .insert((at, id.clone()));
-        }
-    }
-
-    fn remove_command(&mut self, command: &Command) {
-        let id = &command.id;
-        self.by_position.remove(&command.seq);
-        if let Some(session) = &command.session {
-            self.by_session.remove(&(session.clone(), command.seq));
-        }
-        if let Some(custom) = command.custom() {
+        } else if new.is_none() {
             drop_from_map(&mut self.by_sender, &custom.sender_id, &command.seq);
-            self.texts.remove(command);
         }
-        if let Some(at) = command.state.ended_at() {
-            self.ended_commands.remove(&(at, id.clone()));
-            return;
-        }
-        drop_from_map(&mut self.queue, &command.agent, &command.seq);
-        self.lines.remove(&(line(command), command.seq));
-        if command.backoff().is_some() {
-            drop_from_map(&mut self.unsent, &command.agent, &command.seq);
-        }
-        if let Some(at) = backoff_end(command) {
-            drop_from_set(&mut self.backoffs, &command.agent, &(at, id.clone()));
-        }
-        if let Some(epoch) = in_flight_epoch(command) {
-            drop_from_map(&mut self.in_flight, &command.agent, &(epoch, command.seq));
-        }
-        if let Some(at) = expiry(command) {
-            self.timers.remove(&(at.0, Timer::CommandExpiry(id.clone())));
-        }
-        if let Some(at) = response_deadline(command) {
-            drop_from_set(&mut self.response_deadlines, &command.agent, &(at, id.clone()));
-        }
+        self.texts.change(old, new);
+    }
+
+    /// Updates the indexes of open commands. Both versions have the same position.
+    pub(crate) fn change_open_command(&mut self, old: Option<&Command>, new: Option<&Command>) {
+        let is_open = |command: &&Command| !command.state.is_final();
+        let old = old.filter(is_open);
+        let new = new.filter(is_open);
+        self.commands.change(old, new);
+        let timer =
+            |command: &Command| Some((command.next_stop()?.0, Timer::CommandStop(command.id.clone())));
+        change_in_set(&mut self.timers, old.and_then(timer), new.and_then(timer));
     }
 
     pub(super) fn change_token(&mut self, old: Option<&ApiToken>, new: Option<&ApiToken>) {
@@ -501,55 +431,6 @@ impl<'a> SessionKeys<'a> {
             },
             bytes: session.bytes(),
         }
-    }
-}
-
-fn line(command: &Command) -> Line {
-    (command.agent.clone(), command.session.clone())
-}
-
-/// Returns the end of a command's backoff. `None` if it was only just queued.
-fn backoff_end(command: &Command) -> Option<u64> {
-    Some(command.backoff().filter(|at| *at > command.created_at)?.0)
-}
-
-/// Returns the epoch of the connection that carried an open command.
-fn in_flight_epoch(command: &Command) -> Option<Epoch> {
-    match &command.state {
-        CommandState::Sent { epoch, .. } if *epoch != Epoch(0) => Some(*epoch),
-        CommandState::Acknowledged { epoch, .. } => Some(*epoch),
-        CommandState::Pending { .. }
-        | CommandState::Sent { .. }
-        | CommandState::Completed { .. }
-        | CommandState::Failed { .. }
-        | CommandState::Cancelled { .. }
-        | CommandState::Expired { .. } => None,
-    }
-}
-
-/// Returns the expiry of a command. Acknowledged commands do not expire.
-fn expiry(command: &Command) -> Option<Timestamp> {
-    match &command.state {
-        CommandState::Pending { .. } | CommandState::Sent { .. } => command.expires_at,
-        CommandState::Acknowledged { .. }
-        | CommandState::Completed { .. }
-        | CommandState::Failed { .. }
-        | CommandState::Cancelled { .. }
-        | CommandState::Expired { .. } => None,
-    }
-}
-
-/// Returns the time at which the agent's next response is overdue.
-fn response_deadline(command: &Command) -> Option<u64> {
-    match &command.state {
-        CommandState::Sent { epoch, deadline, .. } if *epoch != Epoch(0) => Some(deadline.0),
-        CommandState::Acknowledged { deadline, .. } => Some(deadline.0),
-        CommandState::Pending { .. }
-        | CommandState::Sent { .. }
-        | CommandState::Completed { .. }
-        | CommandState::Failed { .. }
-        | CommandState::Cancelled { .. }
-        | CommandState::Expired { .. } => None,
     }
 }
 

@@ -16,10 +16,11 @@ use super::changes::{
 use super::codec::{self, CodecError};
 use super::events::{EVENT_RETENTION_MS, MAX_EVENT_BYTES, MAX_EVENTS};
 use super::share::{share_session, share_with_current};
-use super::tables::AnyRecord;
+use super::tables::{AnyRecord, Stored as _};
 use crate::event::{Event, EventId};
 use crate::level::check_level;
 use crate::outcome::{Applied, Outcome};
+use crate::record::Command;
 use crate::state::State;
 use crate::time::{Correct as _, Correction, Timestamp};
 use crate::usage::NewUsage;
@@ -111,7 +112,7 @@ impl State {
                 }
                 AnyRecord::Session(session)
             }
-            Put::Command(change) => self.resolve_command(*change)?,
+            Put::Command(change) => self.resolve_command(*change, &[])?,
             Put::Short(short) => short.complete(&self.tables).ok_or(CodecError::Reference)?,
         };
         if let AnyRecord::Cluster(cluster) = &record {
@@ -121,8 +122,11 @@ impl State {
         Ok(record)
     }
 
-    fn resolve_command(&self, change: CommandChange) -> Result<AnyRecord, CodecError> {
-        let stored = self.command(change.id()).ok_or(CodecError::Reference)?;
+    fn resolve_command(&self, change: CommandChange, puts: &[AnyRecord]) -> Result<AnyRecord, CodecError> {
+        let mut created = puts.iter().filter_map(Command::from_any);
+        let stored = (self.command(change.id()))
+            .or_else(|| created.find(|command| command.id == *change.id()))
+            .ok_or(CodecError::Reference)?;
         Ok(AnyRecord::Command(Arc::new(change.with_texts_of(stored))))
     }
 
@@ -158,7 +162,7 @@ impl State {
         let mut record = match record {
             EventRecord::Put(index) => return Ok(put_at(puts, index)?.for_event()),
             EventRecord::Whole(record) => record,
-            EventRecord::Command(change) => self.resolve_command(*change)?,
+            EventRecord::Command(change) => self.resolve_command(*change, puts)?,
             EventRecord::Short(short) => short.complete(&self.tables).ok_or(CodecError::Reference)?,
         };
         self.share(&mut record);

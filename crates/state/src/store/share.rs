@@ -121,7 +121,9 @@ pub(crate) fn share_with_current(tables: &Tables, record: &mut AnyRecord) {
             let command = Arc::make_mut(command);
             if let Some(current) = current {
                 command.id = current.id.clone();
-                share_if_equal(&mut command.payload, &current.payload);
+                if let (Some(custom), Some(current)) = (command.custom_mut(), current.custom()) {
+                    share_if_equal(&mut custom.json, &current.json);
+                }
             }
             if let Some(name) = &mut command.session
                 && let Some(session) = tables.session(name)

@@ -335,6 +335,11 @@ event_kinds! {
     ClusterAccountsConfirmed = "cluster.accounts_confirmed",
     #[serde(serialize_with = "Since::<3>::unit_variant")]
     ClusterBudgetSet = "cluster.budget_set",
+    #[serde(serialize_with = "Since::<3>::unit_variant")]
+    CommandProgress = "command.progress",
+    /// The command was cancelled, has expired or has timed out while it was handed out. The reason says which.
+    #[serde(serialize_with = "Since::<3>::unit_variant")]
+    CommandStopRequested = "command.stop_requested",
 }
 
 impl AnyRecord {

@@ -52,7 +52,7 @@ impl Txn<'_> {
 fn sessions_with_deadline(tables: &Tables, index: &Indexes) -> impl Iterator<Item = AnyRecord> {
     let names = index.timers.iter().filter_map(|(_, timer)| match timer {
         Timer::Session(SessionTimer::MaxDuration | SessionTimer::Idle, _)
-        | Timer::CommandExpiry(_)
+        | Timer::CommandStop(_)
         | Timer::Move(_)
         | Timer::HostLost(_)
         | Timer::Transfer(_)
@@ -63,6 +63,6 @@ fn sessions_with_deadline(tables: &Tables, index: &Indexes) -> impl Iterator<Ite
 }
 
 fn open_commands(tables: &Tables, index: &Indexes) -> impl Iterator<Item = AnyRecord> {
-    let ids = index.queue.values().flat_map(OrdMap::values);
+    let ids = index.commands.queue.values().flat_map(OrdMap::values);
     ids.filter_map(|id| tables.command(id).cloned().map(AnyRecord::Command))
 }

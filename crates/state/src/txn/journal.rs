@@ -39,6 +39,10 @@ impl Journal {
         self.written.entry(key).or_insert(old);
     }
 
+    pub(super) fn written(&self) -> impl Iterator<Item = (&AnyKey, Option<&AnyRecord>)> {
+        self.written.iter().map(|(key, old)| (key, old.as_ref()))
+    }
+
     pub(super) fn charge(&mut self, key: AnyKey) {
         self.charged.insert(key);
     }
@@ -89,7 +93,9 @@ impl Journal {
             record: match (record.without_credentials(), records.index_of(&record)) {
                 (Some(cleaned), _) => EventRecord::Whole(cleaned),
                 (None, Some(index)) => EventRecord::Put(index),
-                (None, None) => (self.command_change(&record, level).map(EventRecord::Command))
+                (None, None) => (self.command_change(&record, level))
+                    .or_else(|| self.earlier_version(state, &record, level))
+                    .map(EventRecord::Command)
                     .or_else(|| self.short(&record, level).map(EventRecord::Short))
                     .unwrap_or_else(|| EventRecord::Whole(record.for_event())),
             },
@@ -144,6 +150,17 @@ impl Journal {
             && let Some(Some(AnyRecord::Command(stored))) = self.written.get(&record.key())
         {
             return CommandChange::between(stored, command);
+        }
+        None
+    }
+
+    /// Returns the short form of a command that the transaction has created, and changed again.
+    fn earlier_version(&self, state: &State, record: &AnyRecord, level: u32) -> Option<Box<CommandChange>> {
+        if level >= SHORT_FORMS_LEVEL
+            && let AnyRecord::Command(command) = record
+            && let Some(None) = self.written.get(&record.key())
+        {
+            return CommandChange::between(state.command(&command.id)?, command);
         }
         None
     }

@@ -247,6 +247,7 @@ fn send(state: &mut State, who: &str) -> Applied {
         action: "greet".to_owned().into(),
         payload: "{}".to_owned(),
         expires_ms: None,
+        limits: regent_state::record::ExecutionLimits::default(),
     };
     apply(state, token(who), Operation::CreateCommand(create))
 }

@@ -6,6 +6,7 @@ mod access_lists;
 mod budget;
 mod discarded;
 mod encoding;
+mod execution;
 mod folders;
 mod harness;
 mod home_templates;

@@ -86,6 +86,7 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
             Some(command) => format!("sent {}", command.id),
             None => format!("sent {open}"),
         },
+        12 if b >= 192 => format!("progress {open} half"),
         12..=13 => format!("ack {open}"),
         14..=18 => format!(
             "complete {open} {}",
@@ -94,7 +95,10 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
                 b
             )
         ),
-        19 => format!("fail {open} {}", pick(&["retryable", "", "home-missing"], b)),
+        19 => format!(
+            "fail {open} {}",
+            pick(&["retryable", "", "home-missing", "stopped"], b)
+        ),
         20 => format!("stop {session} command=c{at} as={caller}"),
         21 => format!("hibernate {session} command=c{at} as={caller}"),
         22 => format!("wake {session} command=c{at}"),
@@ -153,7 +157,16 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
         ),
         29 => format!(
             "command c{at} agent={agent} as={caller} {}",
-            pick(&["", "expires=5s", "action=stop_session"], b)
+            pick(
+                &[
+                    "",
+                    "expires=5s",
+                    "action=stop_session",
+                    "timeout=5s",
+                    "max-attempts=2"
+                ],
+                b
+            )
         ),
         30 => format!(
             "{} {any} as={caller}",
@@ -227,6 +240,7 @@ fn line(world: &World, at: usize, (kind, a, b): Choice) -> String {
             let lapsed = lapsed.map_or_default(|one| format!("lapsed={one}"));
             format!("end {lease} {lapsed}")
         }
+        45 if b >= 128 => format!("resign {agent}"),
         46 => format!("restart {session} command=c{at} as={caller}"),
         47..=48 => "timers".to_owned(),
         49 => format!("{} {agent}", pick(&["lost", "host-timeout"], b)),

@@ -114,6 +114,14 @@ groups:
         annotations:
           summary: "{{ $value }} commands are pending"
           runbook: docs/reference/alerts.md#regentcommandspending
+      - alert: RegentCommandsWaiting
+        expr: max(regent_problems{code="commands_waiting"}) > 0
+        for: 0s
+        labels:
+          severity: warning
+        annotations:
+          summary: "the commands of {{ $value }} agents have waited for three minutes"
+          runbook: docs/reference/alerts.md#regentcommandswaiting
       - alert: RegentAuditLogHasGaps
         expr: increase(regent_audit_log_gaps_total[1h]) > 0 or (regent_audit_log_gaps_total > 0 unless regent_audit_log_gaps_total offset 1h)
         for: 0s

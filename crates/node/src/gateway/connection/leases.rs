@@ -5,8 +5,9 @@
 //! (queued, granted or ended) is read from the applied state. The agent is notified of a grant immediately, but
 //! may act on it only after its first keepalive is acknowledged.
 
+use regent_state::operation::Resign;
 use regent_state::record::{Lease, RenewedBy};
-use regent_state::{AnyRecord, Applied, Outcome, Rejection, State};
+use regent_state::{AnyRecord, Applied, HAND_OUT_LEVEL, Operation, Outcome, Rejection, State};
 use regent_types::frame::{
     LeaseCampaignFrame, LeaseGrantedFrame, LeaseKeepaliveFrame, LeaseLostFrame, LeaseObservedFrame,
     LeaseRefusedFrame, LeaseReleaseFrame, LeaseRenewedFrame, ServerFrame,
@@ -14,6 +15,7 @@ use regent_types::frame::{
 use regent_types::{CandidateId, Code, Epoch, FencingToken, LeaseName, Revision, Time};
 
 use super::{CLOSE_TRY_LATER, Connection, ConnectionPhase, Effect};
+use crate::gateway::report_queues::ReportSubject;
 use crate::ids;
 use crate::leases::keepalive::KeepaliveError;
 
@@ -316,8 +318,32 @@ impl Connection {
         );
     }
 
-    pub(super) fn on_release(&mut self, frame: LeaseReleaseFrame) {
-        let LeaseReleaseFrame { name, token, .. } = frame;
+    pub(super) fn on_release(&mut self, frame: LeaseReleaseFrame, state: &State) {
+        let LeaseReleaseFrame {
+            name,
+            token,
+            reported,
+        } = frame;
+        if let ConnectionPhase::Joined {
+            epoch, token: own, ..
+        } = self.phase
+            && reported
+            && name == self.own_lease()
+            && own == Some(token)
+        {
+            // The campaign stays, so the end of the lease in the applied state causes `lease_lost`.
+            let agent = self.params.agent.clone();
+            self.resignation = Some(if state.feature_level() >= HAND_OUT_LEVEL {
+                Operation::Resign(Resign { agent, epoch })
+            } else {
+                Operation::ReleaseLease { name, token }
+            });
+            for held in self.interim.take_all() {
+                let (subject, operation) = held.into_operation();
+                self.report(subject, operation);
+            }
+            return self.resign_if_reported();
+        }
         let own = name == self.own_lease()
             && self
                 .campaigns
@@ -328,6 +354,16 @@ impl Connection {
             self.held.remove(&name);
         }
         self.effects.push(Effect::Release { name, token, own });
+    }
+
+    /// Proposes the release that waits for the reports before it. A report that has failed has closed the connection.
+    pub(super) fn resign_if_reported(&mut self) {
+        if self.reports.is_empty()
+            && self.protocol().is_some()
+            && let Some(operation) = self.resignation.take()
+        {
+            self.report(ReportSubject::Agent, operation);
+        }
     }
 
     /// Returns the time of the next campaign retry.

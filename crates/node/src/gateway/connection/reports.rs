@@ -1,4 +1,4 @@
-//! Turns the frames of a joined agent into operations: heartbeats and reports about commands and sessions.
+//! Turns the frames of a joined agent into operations: heartbeats and reports about sessions. `command_reports` has the others.
 //!
 //! Each operation carries the epoch of the connection. Applying it decides whether the epoch is still current.
 //! Reports about one subject are applied in the order in which they were sent.
@@ -7,27 +7,22 @@ use std::collections::BTreeSet;
 
 use axum::http::Uri;
 use regent_state::operation::{
-    AgentFolders, CommandReport, FreeDisk, OutcomeDetails, ReportSession, ReportedHome, ReportedSession,
-    ReportedStart, ReportedState,
+    AgentFolders, FreeDisk, ReportSession, ReportedHome, ReportedSession, ReportedStart, ReportedState,
 };
 use regent_state::record::{self, Disk};
 use regent_state::{Operation, Outcome, Rejection, State, limits};
-use regent_types::command::MAX_JSON_BYTES;
 use regent_types::frame::{
-    AgentFrame, Complete, DiskReport, Exit, FailedFrame, HOME_BYTES, Heartbeat, HomeSize, Homes, Progress,
-    ServerFrame, SessionReport, Software,
+    AgentFrame, DiskReport, Exit, Heartbeat, HomeSize, Homes, ServerFrame, SessionReport, Software,
 };
 use regent_types::session::SessionState;
-use regent_types::{CommandId, Epoch, FencingToken, Time, json_text};
+use regent_types::{Epoch, FencingToken, Time, json_text};
 use serde_json::Value;
 
-use super::{CLOSE_TRY_LATER, Connection, ConnectionPhase, Effect, is_custom};
+use super::{CLOSE_TRY_LATER, Connection, ConnectionPhase, Effect};
 use crate::gateway::report_queues::ReportSubject;
 
 /// Maximum length of the id of a shared folder, in bytes.
 const MAX_FOLDER_ID: usize = 64;
-/// Maximum stored length of a progress message, in characters.
-const MAX_PROGRESS: usize = 500;
 /// Delay after which a heartbeat counts as missed. That is written to the log, which a busy agent alone should not cause.
 const HEARTBEAT_GRACE_MS: u64 = 5_000;
 /// Required programs and images that agents look for. Keeps the frame small; further ones count as present.
@@ -56,11 +51,8 @@ impl Connection {
                 }
             }
             AgentFrame::Pong(_) => {}
-            AgentFrame::Ack(ack) => {
-                let (subject, report) = self.command_report(ack.command_id, ack.run, epoch, state);
-                self.report(subject, Operation::CommandAcked(report));
-            }
-            AgentFrame::Progress(progress) => self.on_progress(&progress, epoch, state),
+            AgentFrame::Ack(ack) => self.on_ack(ack, epoch, now, state),
+            AgentFrame::Progress(progress) => self.on_progress(progress, epoch, now, state),
             AgentFrame::Complete(complete) => self.on_complete(complete, None, epoch, state),
             AgentFrame::Failed(failed) => self.on_failed(failed, epoch, state),
             AgentFrame::Status(status) => self.on_status(status, epoch, state),
@@ -83,161 +75,9 @@ impl Connection {
                 }
             }
             AgentFrame::LeaseKeepalive(keepalive) => self.on_keepalive(keepalive, token, wall, state),
-            AgentFrame::LeaseRelease(release) => self.on_release(release),
+            AgentFrame::LeaseRelease(release) => self.on_release(release, state),
             AgentFrame::LeaseCampaign(campaign) => self.on_campaign(campaign, epoch, now, wall),
         }
-    }
-
-    /// Reports the progress of a start or wake as the reason why the session does not run yet.
-    fn on_progress(&mut self, progress: &Progress, epoch: Epoch, state: &State) {
-        metrics::counter!("regent_command_progress_total").increment(1);
-        let agent = self.params.agent.clone();
-        tracing::debug!(command = %progress.command_id, message = progress.message, percent = progress.percent, "progress");
-        let command = state
-            .command(&progress.command_id)
-            .filter(|command| command.agent == agent);
-        let Some((session, start)) =
-            command.and_then(|command| Some((command.session.clone()?, command.start)))
-        else {
-            return;
-        };
-        let subject = ReportSubject::Session(session.clone());
-        let session = ReportedSession {
-            name: session,
-            state: ReportedState::Starting,
-            start: ReportedStart::Id(start),
-            reason: progress.message.chars().take(MAX_PROGRESS).collect(),
-            url: None,
-            metadata: String::new(),
-            exit: None,
-            last_output: None,
-            home: None,
-            is_ready: false,
-            waits_for: None,
-        };
-        self.report(
-            subject,
-            Operation::ReportSession(ReportSession {
-                agent,
-                epoch,
-                session,
-            }),
-        );
-    }
-
-    /// Reports a completed custom action with the text of its result.
-    pub(super) fn on_custom_result(&mut self, complete: Complete, result: &str, epoch: Epoch, state: &State) {
-        let can_omit = state.feature_level() >= OutcomeDetails::OMITTED_LEVEL;
-        // An older leader would store a note in place of a larger result.
-        let max_bytes = if can_omit {
-            MAX_JSON_BYTES
-        } else {
-            limits::MAX_METADATA
-        };
-        let refusal = json_text::check(result, max_bytes).err();
-        let omitted = complete
-            .omitted
-            .or(refusal.map(|why| format!("the result {why}")));
-        if !can_omit && let Some(error) = omitted {
-            return self.on_failed(
-                FailedFrame::permanent(complete.command_id, complete.run, error),
-                epoch,
-                state,
-            );
-        }
-        let (subject, report) = self.command_report(complete.command_id, complete.run, epoch, state);
-        let completed = Operation::CommandCompleted {
-            report,
-            result: if omitted.is_some() { "null" } else { result }.to_owned(),
-            url: None,
-            metadata: None,
-            details: OutcomeDetails {
-                omitted: omitted.map(limits::cut),
-                ..OutcomeDetails::default()
-            },
-        };
-        self.report(subject, completed);
-    }
-
-    /// Reports a completed command. `metadata` is that of the session if the result contains none.
-    pub(super) fn on_complete(
-        &mut self,
-        complete: Complete,
-        metadata: Option<String>,
-        epoch: Epoch,
-        state: &State,
-    ) {
-        if is_custom(state, &complete.command_id) {
-            let result = complete.result.to_string();
-            return self.on_custom_result(complete, &result, epoch, state);
-        }
-        let measures_home = state
-            .command(&complete.command_id)
-            .is_some_and(|command| command.payload.measured_home().is_some());
-        let (subject, report) = self.command_report(complete.command_id, complete.run, epoch, state);
-        let result = &complete.result;
-        let in_result = result.get("metadata").filter(|metadata| metadata.is_object());
-        let completed = Operation::CommandCompleted {
-            report,
-            result: stored_json(result),
-            url: result["url"].as_str().and_then(http_url),
-            metadata: in_result.map(stored_json).or(metadata),
-            details: OutcomeDetails {
-                waits_for: result["waitsFor"]
-                    .as_str()
-                    .map(|text| limits::cut(text.to_owned())),
-                home_bytes: if measures_home {
-                    result[HOME_BYTES].as_u64()
-                } else {
-                    None
-                },
-                ..OutcomeDetails::default()
-            },
-        };
-        self.report(subject, completed);
-    }
-
-    pub(super) fn on_failed(&mut self, failed: FailedFrame, epoch: Epoch, state: &State) {
-        let (subject, report) = self.command_report(failed.command_id, failed.run, epoch, state);
-        let error = failed.error;
-        let retryable = failed.retryable;
-        self.report(
-            subject,
-            Operation::CommandFailed {
-                report,
-                error,
-                retryable,
-                details: OutcomeDetails {
-                    is_home_missing: failed.home_missing,
-                    is_waiting: failed.waiting,
-                    ..OutcomeDetails::default()
-                },
-            },
-        );
-    }
-
-    /// Returns a report about a command, and its subject: the session of the command, if it has one.
-    fn command_report(
-        &self,
-        id: CommandId,
-        run: Option<u32>,
-        epoch: Epoch,
-        state: &State,
-    ) -> (ReportSubject, CommandReport) {
-        let subject = match state.command(&id).and_then(|command| command.session.clone()) {
-            Some(session) => ReportSubject::Session(session),
-            None => ReportSubject::Command(id.clone()),
-        };
-        let agent = self.params.agent.clone();
-        (
-            subject,
-            CommandReport {
-                id,
-                run,
-                agent,
-                epoch,
-            },
-        )
     }
 
     fn on_status(&mut self, status: SessionReport, epoch: Epoch, state: &State) {
@@ -441,12 +281,13 @@ impl Connection {
         {
             self.effects.push(Effect::Report { subject, operation });
         }
+        self.resign_if_reported();
     }
 }
 
 /// Returns the URL of a session if it is a valid HTTP(S) URL. An agent could otherwise report `javascript:`
 /// URLs or terminal escape sequences.
-fn http_url(url: &str) -> Option<String> {
+pub(super) fn http_url(url: &str) -> Option<String> {
     let uri: Option<Uri> = if url.contains(char::is_control) {
         None
     } else {
@@ -463,7 +304,7 @@ fn http_url(url: &str) -> Option<String> {
 }
 
 /// Returns the JSON text to store for a value from an agent. JSON that is too large or too deep is replaced by a note.
-fn stored_json(value: &Value) -> String {
+pub(super) fn stored_json(value: &Value) -> String {
     let text = value.to_string();
     match json_text::check(&text, limits::MAX_METADATA) {
         Ok(()) => text,

@@ -9,11 +9,13 @@ use regent_state::{Caller, Leadership, Meta, Operation, Outcome, Request};
 use regent_types::frame::{CommandFrame, ServerFrame};
 use regent_types::{AgentId, ClusterId, NodeId, TokenId, UserName};
 
+use super::malformed::MAX_MALFORMED;
 use super::*;
 use crate::agents::connection_key::ConnectionKeys;
 use crate::leases::keepalive::KeepaliveError;
 
 mod dispatch;
+mod hand_out;
 mod replicas;
 mod streamspace;
 
@@ -175,11 +177,7 @@ impl World {
                             attempt,
                         });
                         let decided = Ok((self.state.revision(), applied));
-                        connection.on_dispatch_result(
-                            (id, run, attempt, epoch),
-                            decided,
-                            (&self.state, self.now, Time(self.now)),
-                        );
+                        connection.on_dispatch_result(id, epoch, decided, self.now);
                     }
                     Effect::Campaign {
                         name,
@@ -262,6 +260,7 @@ impl World {
             action: Action::Custom("note".into()),
             payload: "{\"n\":1}".into(),
             expires_ms: None,
+            limits: regent_state::record::ExecutionLimits::default(),
         };
         self.propose_as_admin(Operation::CreateCommand(command)).unwrap();
     }
@@ -576,7 +575,7 @@ fn too_many_consecutive_malformed_frames_close() {
         }
         world.text(&mut connection, r#"{"type":"unknown"}"#);
     }
-    connection.on_binary(world.now);
+    connection.on_binary(world.now, Time(0));
     assert_eq!(world.closed, None);
     for _ in 0..MAX_MALFORMED {
         world.text(&mut connection, "nonsense");

@@ -5,6 +5,7 @@
 //! only the leading connection receives commands, and only its reports count.
 
 use regent_faults::Fault;
+use regent_types::frame::CUSTOM_RUNTIME;
 use regent_types::{
     AgentId, CommandId, Epoch, FencingToken, LeaseName, NodeId, ReplicaName, Revision, TokenId,
 };
@@ -114,7 +115,12 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
     if let Some(token) = token {
         if let Some(registration) = &op.registration {
             let by_operator = false;
-            agent = describe(agent, registration, by_operator);
+            agent = if op.runtime_id == CUSTOM_RUNTIME && !runtime_changed {
+                let completed = with_registered(&agent, registration);
+                describe(agent, &completed, by_operator)
+            } else {
+                describe(agent, registration, by_operator)
+            };
         }
         agent.boot_id.clone_from(&op.boot_id);
         agent.is_silent = false;
@@ -176,6 +182,25 @@ pub(crate) fn connected(txn: &mut Txn<'_>, op: &AgentConnected) -> Applied {
     }
     tokens::retire_former(txn, &op.agent, &op.token);
     Ok(Outcome::Connected { epoch, token })
+}
+
+/// Completes the registration in the `hello` of a client library, which does not know what the program has registered before.
+fn with_registered(agent: &Agent, registration: &RegisterAgent) -> RegisterAgent {
+    let mut completed = registration.clone();
+    if !agent.platform.is_empty() && ["", CUSTOM_RUNTIME].contains(&completed.platform.as_str()) {
+        completed.platform.clone_from(&agent.platform);
+    }
+    if completed.region.is_empty() {
+        completed.region.clone_from(&agent.region);
+    }
+    if completed.labels.is_empty() {
+        completed.labels.clone_from(&agent.labels);
+    }
+    if completed.metadata.is_empty() {
+        completed.metadata = agent.metadata.to_string();
+    }
+    completed.capacity = completed.capacity.or(agent.capacity);
+    completed
 }
 
 /// Rejects a connection if a newer one of the same replica was accepted since its socket was opened, even if that one

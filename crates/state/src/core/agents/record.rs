@@ -107,6 +107,12 @@ impl Agent {
             .and_then(|(replica, _)| self.connections.get(replica))
     }
 
+    /// Returns the name of the leading replica. `None` also if the leading connection has no name.
+    pub fn leading_replica(&self) -> Option<&ReplicaName> {
+        let (replica, _) = self.leader.as_ref()?;
+        (!replica.as_str().is_empty()).then_some(replica)
+    }
+
     /// Returns the reason why it cannot start sessions although it is online.
     pub fn problem(&self) -> Option<&str> {
         if self.is_online() {

@@ -1,9 +1,8 @@
-//! Delivery of commands to agents, and the agents' responses.
+//! Applies the reports of agents about commands, and the deadlines for those reports.
 //!
-//! Delivery is at least once. A command is sent again in the same run if its connection was lost or if it was not
-//! acknowledged in time; the agent recognizes duplicates by command id and run. Responses count only if they come from
-//! the leading connection and belong to the current run. Deadlines for responses run only while the connection that
-//! carried the command is leading.
+//! A command is sent again in the same run if its connection was lost or if it was not acknowledged in time; the agent recognizes
+//! duplicates by command id and run. Reports count only if they come from the leading connection and belong to the current run.
+//! Deadlines for reports run only while the connection that carried the command is leading.
 
 use std::sync::Arc;
 
@@ -12,7 +11,7 @@ use regent_types::level::Since;
 use regent_types::{AgentId, CommandId, Epoch, Revision};
 use serde::{Deserialize, Serialize};
 
-use super::{delete_if_stray, failure, finish, next_run, trim};
+use super::{NO_CONNECTION, abort, delete_if_stray, execution, failure, finish, next_run, trim};
 use crate::limits::{
     ACK_TIMEOUT_MS, ACK_TIMEOUT_V2_MS, MAX_AUTOMATIC_RUNS, MAX_STOP_RUNS, MAX_UNANSWERED, WAIT_INTERVAL_MS,
     backoff, cut, stop_backoff,
@@ -20,13 +19,10 @@ use crate::limits::{
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::reactions;
-use crate::record::{Action, Command, CommandState, Connection, Timestamp};
+use crate::record::{Action, Agent, Command, CommandState, Deadline, Progress, StopCause, Timestamp};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
-
-/// Epoch of a command that was not acknowledged in time and will be sent again.
-const NO_CONNECTION: Epoch = Epoch(0);
 
 /// Fields that all reports about a command have.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +52,12 @@ pub struct OutcomeDetails {
     /// Reason why the result of a custom action is missing.
     #[serde(with = "Since::<3>")]
     pub omitted: Option<String>,
+    /// The handler of a custom action has given up after a request to stop, or was not started.
+    #[serde(with = "Since::<3>")]
+    pub is_stopped: bool,
+    /// Last progress of a custom action, if it is not stored yet.
+    #[serde(with = "Since::<3>")]
+    pub progress: Option<Progress>,
 }
 
 impl OutcomeDetails {
@@ -63,97 +65,73 @@ impl OutcomeDetails {
     pub const OMITTED_LEVEL: u32 = trim::LEVEL;
 }
 
-/// Marks a command as sent. The gateway sends it once this was applied.
-pub(crate) fn sent(txn: &mut Txn<'_>, id: &CommandId, run: u32, epoch: Epoch, attempt: u32) -> Applied {
-    txn.authorize(Permission::ActAsCluster)?;
-    let now = txn.now();
-    let Some(command) = txn.state().command(id).cloned() else {
-        return Ok(Outcome::Stale);
-    };
-    let agent = txn.state().require_led_by(&command.agent, epoch)?;
-    let ack_ms = if agent.is_streamspace() {
+/// Returns the time within which an agent must acknowledge a command, in milliseconds.
+pub(super) fn ack_timeout_ms(agent: &Agent) -> u64 {
+    if agent.is_streamspace() {
         ACK_TIMEOUT_V2_MS
     } else {
         ACK_TIMEOUT_MS
-    };
-    let head = txn.state().head_of_line(&command.agent, command.session.as_ref());
-    if command.run != run || command.attempts.saturating_add(1) != attempt || head.is_none_or(|h| h.id != *id)
-    {
-        return Ok(Outcome::Stale);
     }
-    let expired = command.expires_at.is_some_and(|at| at <= now);
-    let handed = CommandState::Sent {
-        epoch,
-        at: now,
-        deadline: now.after(ack_ms),
-    };
-    let state = match command.state {
-        CommandState::Pending { not_before }
-        | CommandState::Sent {
-            epoch: NO_CONNECTION,
-            deadline: not_before,
-            ..
-        } if not_before <= now && !expired => handed,
-        CommandState::Sent { epoch: earlier, .. }
-            if earlier != epoch && earlier != NO_CONNECTION && !expired =>
-        {
-            handed
-        }
-        // Sent again after a reconnect, because the result may have been lost with the old connection.
-        CommandState::Acknowledged {
-            epoch: earlier, at, ..
-        } if earlier != epoch => CommandState::Acknowledged {
-            epoch,
-            at,
-            deadline: now.after(command.action.timeout_ms()),
-        },
-        CommandState::Pending { .. }
-        | CommandState::Sent { .. }
-        | CommandState::Acknowledged { .. }
-        | CommandState::Completed { .. }
-        | CommandState::Failed { .. }
-        | CommandState::Cancelled { .. }
-        | CommandState::Expired { .. } => return Ok(Outcome::Stale),
-    };
-    let next = Command {
-        state,
-        attempts: attempt,
-        sent_at: Some(now),
-        ..(*command).clone()
-    };
-    let command = txn.put(EventKind::CommandStatus, next);
-    reactions::command_sent(txn, &command, ack_ms.saturating_add(command.action.timeout_ms()));
-    Ok(command.into())
+}
+
+impl State {
+    /// Returns the time from the acknowledgement of a command after which the cluster fails it, in milliseconds.
+    pub fn time_limit_ms(&self, command: &Command) -> Option<u64> {
+        let is_unlimited = command.session.is_none() && execution::of(self, command).is_some();
+        (!is_unlimited).then(|| command.action.timeout_ms())
+    }
+}
+
+/// Returns the time at which the result of a command is overdue, if it is acknowledged now.
+pub(super) fn result_deadline(txn: &Txn<'_>, command: &Command) -> Deadline {
+    let limit = txn.state().time_limit_ms(command);
+    limit.map_or(Deadline::NEVER, |ms| txn.now().after(ms))
 }
 
 /// Marks a command as acknowledged.
 pub(crate) fn acked(txn: &mut Txn<'_>, report: &CommandReport) -> Applied {
-    let Some(command) = current_run(txn, report)? else {
+    let Some(command) = current_in_flight(txn, report)? else {
         return Ok(Outcome::Stale);
     };
-    let now = txn.now();
-    let since = match command.state {
-        CommandState::Sent { .. } => now,
-        // Acknowledged again over a newer connection, so it need not be sent there.
-        CommandState::Acknowledged { epoch, at, .. } if epoch != report.epoch => at,
-        CommandState::Acknowledged { .. }
-        | CommandState::Pending { .. }
-        | CommandState::Completed { .. }
-        | CommandState::Failed { .. }
-        | CommandState::Cancelled { .. }
-        | CommandState::Expired { .. } => return Ok(Outcome::Stale),
-    };
-    let deadline = now.after(command.action.timeout_ms());
-    let next = Command {
-        state: CommandState::Acknowledged {
-            epoch: report.epoch,
-            at: since,
-            deadline,
-        },
-        acknowledged_at: Some(since),
-        ..(*command).clone()
-    };
+    // Only a hand-out begins an attempt.
+    if execution::of(txn.state(), &command).is_some() && !command.is_out() {
+        return Ok(Outcome::Stale);
+    }
+    let next = acknowledged(txn, &command, report.epoch);
+    if next == *command {
+        return Ok(Outcome::Stale);
+    }
     Ok(txn.put(EventKind::CommandStatus, next).into())
+}
+
+/// Returns a command that was sent, as it is after an acknowledgement over the connection `epoch`.
+pub(super) fn acknowledged(txn: &Txn<'_>, command: &Command, epoch: Epoch) -> Command {
+    let mut next = command.clone();
+    if execution::of(txn.state(), command).is_some()
+        && let Some(execution) = next.execution_mut()
+    {
+        execution.attempt.is_acknowledged = true;
+    }
+    let at = match command.state {
+        CommandState::Acknowledged { epoch: known, .. } if known == epoch => return next,
+        // Acknowledged again over a newer connection, so it need not be sent there.
+        CommandState::Acknowledged { at, .. } => at,
+        _ => txn.now(),
+    };
+    let deadline = result_deadline(txn, command);
+    next.state = CommandState::Acknowledged { epoch, at, deadline };
+    next.acknowledged_at = Some(at);
+    next
+}
+
+/// Returns a command with what each report of its outcome implies.
+fn reported(txn: &Txn<'_>, command: &Command, details: &OutcomeDetails) -> Command {
+    let mut next = command.clone();
+    next.acknowledged_at = command.acknowledged_at.or(Some(txn.now()));
+    if let Some(progress) = &details.progress {
+        execution::set_progress(txn, &mut next, progress);
+    }
+    next
 }
 
 /// Marks a command as completed. `url` and `metadata` are new values for its session.
@@ -175,9 +153,7 @@ pub(crate) fn completed(
             at: now,
         },
         last_error: None,
-        // The result implies that the command was received.
-        acknowledged_at: command.acknowledged_at.or(Some(now)),
-        ..(*command).clone()
+        ..reported(txn, &command, details)
     };
     if let Some(why) = details
         .omitted
@@ -208,6 +184,10 @@ pub(crate) fn failed(
     if is_duplicate_start(txn.state(), &command, error) {
         return completed(txn, report, "{}", None, None, &OutcomeDetails::default());
     }
+    let command = reported(txn, &command, details);
+    if let Some(stop) = command.stop().filter(|_| details.is_stopped) {
+        return Ok(execution::end_stopped(txn, &command, stop.cause, error).into());
+    }
     if let Some(command) = reactions::start_failed_here(txn, &command, error, details) {
         return Ok(command.into());
     }
@@ -235,7 +215,10 @@ pub(crate) fn overdue(txn: &mut Txn<'_>, id: &CommandId, changed: Revision) -> A
         return Ok(Outcome::Stale);
     };
     match due(txn.state(), &command, now) {
-        Some(Overdue::Expiry) => {
+        Some(Overdue::Stop(cause)) if execution::of(txn.state(), &command).is_some() => {
+            Ok(execution::request_stop(txn, &command, cause).into())
+        }
+        Some(Overdue::Stop(_)) => {
             // Only custom actions expire, and no session waits for those.
             Ok(finish(txn, &command, CommandState::Expired { at: now }).into())
         }
@@ -244,7 +227,7 @@ pub(crate) fn overdue(txn: &mut Txn<'_>, id: &CommandId, changed: Revision) -> A
             let limit = command.action.timeout_ms() / 1000;
             // Another run would probably exceed the limit again, and this one may still be executing.
             let error = format!("the agent did not finish it within {limit} s");
-            Ok(fail(txn, &command, &error, false).into())
+            Ok(give_up(txn, &command, &error).into())
         }
         None => Ok(Outcome::Stale),
     }
@@ -265,64 +248,77 @@ fn is_duplicate_start(state: &State, command: &Command, error: &str) -> bool {
 /// Deadline of a command that has passed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Overdue {
-    /// The expiry of a command that was not acknowledged.
-    Expiry,
+    /// Its expiry or its timeout.
+    Stop(StopCause),
     /// The acknowledgement is overdue.
     Acknowledgement,
     /// The result is overdue.
     Execution,
 }
 
-/// Returns the deadline that has passed. Except for the expiry, deadlines run only while the connection that carried
-/// the command is leading.
+/// Returns the deadline that has passed. Those for reports run only while the connection that carried the command is leading.
 pub(crate) fn due(state: &State, command: &Command, now: Timestamp) -> Option<Overdue> {
-    let is_leading =
-        |epoch: Epoch| leading_connection(state, &command.agent).is_some_and(|c| c.epoch == epoch);
-    let expired = command.expires_at.is_some_and(|at| at <= now);
-    match command.state {
-        CommandState::Pending { .. } => expired.then_some(Overdue::Expiry),
-        CommandState::Sent { .. } if expired => Some(Overdue::Expiry),
-        CommandState::Sent { epoch, deadline, .. } => {
-            (deadline <= now && is_leading(epoch)).then_some(Overdue::Acknowledgement)
+    if let Some((at, cause)) = command.next_stop()
+        && at <= now.0
+    {
+        return Some(Overdue::Stop(cause));
+    }
+    let (overdue, deadline) = match command.state {
+        CommandState::Sent { deadline, .. } => (Overdue::Acknowledgement, deadline),
+        // A command from below feature level 3 can have a deadline that no longer applies.
+        CommandState::Acknowledged { deadline, .. } if state.time_limit_ms(command).is_some() => {
+            (Overdue::Execution, deadline)
         }
-        CommandState::Acknowledged { epoch, deadline, .. } => {
-            (deadline <= now && is_leading(epoch)).then_some(Overdue::Execution)
-        }
-        CommandState::Completed { .. }
+        CommandState::Pending { .. }
+        | CommandState::Acknowledged { .. }
+        | CommandState::Completed { .. }
         | CommandState::Failed { .. }
         | CommandState::Cancelled { .. }
-        | CommandState::Expired { .. } => None,
-    }
+        | CommandState::Expired { .. } => return None,
+    };
+    (deadline <= now && is_leading(state, &command.agent, command.connection()?)).then_some(overdue)
 }
 
-/// Schedules another attempt for a command that was not acknowledged in time, or fails it after too many attempts.
+/// Sends a command again that was not acknowledged in time, up to a limit.
 fn resend_later(txn: &mut Txn<'_>, command: &Command) -> Arc<Command> {
     let unanswered = command.unanswered.saturating_add(1);
     let error = format!("not acknowledged in time (attempt {unanswered} of {MAX_UNANSWERED})");
-    if unanswered >= MAX_UNANSWERED {
-        return fail(
-            txn,
-            &Command {
-                unanswered,
-                ..command.clone()
-            },
-            &error,
-            false,
-        );
-    }
-    let not_before = txn.now().after(backoff(unanswered.into()));
-    let next = Command {
-        state: CommandState::Sent {
-            epoch: NO_CONNECTION,
-            at: command.sent_at.unwrap_or_default(),
-            deadline: not_before,
-        },
+    let mut next = Command {
         unanswered,
-        last_error: Some(error.into()),
         ..command.clone()
     };
+    let now = txn.now();
+    let is_custom = execution::of(txn.state(), command).is_some();
+    let agent = txn.state().agent(&command.agent);
+    let has_replica = agent.is_some_and(|agent| agent.leading_replica().is_some());
+    let ack_ms = agent.map_or(ACK_TIMEOUT_MS, |agent| ack_timeout_ms(agent));
+    let pause_ms = backoff(unanswered.into());
+    if let CommandState::Sent { epoch, deadline, .. } = &mut next.state {
+        if unanswered < MAX_UNANSWERED && is_custom {
+            // It stays handed out, because the agent may have started it. The gateway sends it again for the new count.
+            *deadline = now.after(ack_ms + pause_ms);
+        } else if unanswered < MAX_UNANSWERED {
+            *epoch = NO_CONNECTION;
+            *deadline = now.after(pause_ms);
+        } else if has_replica && txn.state().time_limit_ms(command).is_none() {
+            *deadline = Deadline::NEVER;
+        } else {
+            return give_up(txn, &next, &error);
+        }
+    }
+    next.last_error = Some(error.into());
     let command = txn.put(EventKind::CommandStatus, next);
-    reactions::command_unanswered(txn, &command, not_before);
+    reactions::command_unanswered(txn, &command, now.after(pause_ms));
+    command
+}
+
+/// Ends a run whose report is overdue.
+fn give_up(txn: &mut Txn<'_>, command: &Command, error: &str) -> Arc<Command> {
+    if execution::of(txn.state(), command).is_none() {
+        return fail(txn, command, error, false);
+    }
+    let command = abort(txn, command, error);
+    delete_if_stray(txn, &command);
     command
 }
 
@@ -337,8 +333,8 @@ fn fail(txn: &mut Txn<'_>, command: &Command, error: &str, retryable: bool) -> A
             (n < MAX_STOP_RUNS || reactions::is_awaited(txn.state(), command)).then(|| stop_backoff(n))
         }
         Action::StartSession | Action::HibernateSession | Action::WakeSession | Action::Custom(_) => {
-            (retryable && n <= MAX_AUTOMATIC_RUNS && reactions::is_wanted(txn.state(), command))
-                .then(|| backoff(n))
+            let is_wanted = reactions::is_wanted(txn.state(), command) && execution::allows_retry(command);
+            (retryable && n <= MAX_AUTOMATIC_RUNS && is_wanted).then(|| backoff(n))
         }
     };
     let Some(wait) = wait else {
@@ -352,11 +348,12 @@ fn fail(txn: &mut Txn<'_>, command: &Command, error: &str, retryable: bool) -> A
         return command;
     };
     let not_before = txn.now().after(wait);
-    let next = Command {
+    let mut next = Command {
         automatic_runs,
         last_error: Some(cut(error.to_owned()).into()),
         ..next_run(command, not_before)
     };
+    execution::close_run(txn, command, &failure(txn, error), &mut next);
     let command = txn.put(EventKind::CommandStatus, next);
     reactions::command_retried(txn, &command, error, not_before);
     command
@@ -364,10 +361,9 @@ fn fail(txn: &mut Txn<'_>, command: &Command, error: &str, retryable: bool) -> A
 
 /// Returns the command of a report if the report belongs to the current run. Rejects reports that do not come from the
 /// leading connection.
-fn current_run(txn: &Txn<'_>, report: &CommandReport) -> Result<Option<Arc<Command>>, Rejection> {
+pub(super) fn current_run(txn: &Txn<'_>, report: &CommandReport) -> Result<Option<Arc<Command>>, Rejection> {
     txn.authorize(Permission::ActAsCluster)?;
-    if leading_connection(txn.state(), &report.agent).is_none_or(|c| c.epoch != report.epoch)
-        && !regent_faults::seeded(Fault::EpochUnchecked)
+    if !is_leading(txn.state(), &report.agent, report.epoch) && !regent_faults::seeded(Fault::EpochUnchecked)
     {
         return Err(Rejection::Superseded);
     }
@@ -378,7 +374,7 @@ fn current_run(txn: &Txn<'_>, report: &CommandReport) -> Result<Option<Arc<Comma
     Ok(command.cloned())
 }
 
-/// Like `current`, but only if the command was sent and has not ended.
+/// Like [`current_run`], but only if the command was sent and has not ended.
 fn current_in_flight(txn: &Txn<'_>, report: &CommandReport) -> Result<Option<Arc<Command>>, Rejection> {
     Ok(current_run(txn, report)?.filter(|command| match command.state {
         CommandState::Sent { .. } | CommandState::Acknowledged { .. } => true,
@@ -390,6 +386,6 @@ fn current_in_flight(txn: &Txn<'_>, report: &CommandReport) -> Result<Option<Arc
     }))
 }
 
-fn leading_connection(state: &State, agent: &AgentId) -> Option<Connection> {
-    state.agent(agent)?.leading().cloned()
+fn is_leading(state: &State, agent: &AgentId, epoch: Epoch) -> bool {
+    state.require_led_by(agent, epoch).is_ok()
 }

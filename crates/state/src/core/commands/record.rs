@@ -8,6 +8,8 @@ use regent_types::level::Since;
 use regent_types::{AgentId, CommandId, Epoch, HomeId, Revision, SessionName, StartId, UserId, UserName};
 use serde::{Deserialize, Serialize};
 
+use super::NO_CONNECTION;
+use super::execution::record::{Execution, Stop, StopCause};
 use crate::limits::{
     CUSTOM_ACTION_TIMEOUT_MS, HIBERNATE_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS,
 };
@@ -37,7 +39,7 @@ pub struct Command {
     pub state: CommandState,
     /// Number of the current run, from 1. A retry after a failure is a new run.
     pub run: u32,
-    /// Number of times that it was sent in this run.
+    /// Number of times that it was sent in this run. A custom action counts only once under each lease.
     pub attempts: u32,
     /// Number of attempts in this run that were not acknowledged although the connection stayed open. Attempts whose
     /// connection closed do not count, so an unstable connection does not make commands fail.
@@ -90,15 +92,18 @@ impl Payload {
     }
 }
 
-/// Arguments of a custom action, with the user who has sent it.
+/// Arguments of a custom action, with the user who has sent it and the state of its execution.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CustomPayload {
-    /// JSON text.
-    pub json: Box<str>,
+    /// JSON text. All versions of the command share it.
+    pub json: ArcStr,
     /// Name of the user.
     pub sender: UserName,
     /// Id of the user. A later user of that name has another one.
     pub sender_id: UserId,
+    /// It is here, so that the commands of sessions stay small.
+    #[serde(with = "Since::<3>")]
+    pub execution: Execution,
 }
 
 // With the two counters of its `Arc`, a command fits into an allocation of 224 bytes. The next size is 256.
@@ -115,6 +120,60 @@ impl Command {
             | Payload::RemoveHome(_)
             | Payload::MeasureHome(_) => None,
         }
+    }
+
+    pub(crate) fn custom_mut(&mut self) -> Option<&mut CustomPayload> {
+        let (Payload::Custom(custom) | Payload::Trimmed(custom)) = &mut self.payload else {
+            return None;
+        };
+        Some(Arc::make_mut(custom))
+    }
+
+    /// Returns the limits and the history of a custom action.
+    pub fn execution(&self) -> Option<&Execution> {
+        Some(&self.custom()?.execution)
+    }
+
+    pub(crate) fn execution_mut(&mut self) -> Option<&mut Execution> {
+        Some(&mut self.custom_mut()?.execution)
+    }
+
+    /// Returns the request to stop its current run.
+    pub fn stop(&self) -> Option<Stop> {
+        self.execution()?.stop
+    }
+
+    /// Returns the time at which it has joined the end of its queue.
+    pub fn queued_at(&self) -> Timestamp {
+        let retried_at = self.execution().and_then(|execution| execution.retried_at);
+        retried_at.unwrap_or(self.created_at)
+    }
+
+    /// Returns the epoch of the connection to which it is handed out. That connection may have closed.
+    pub fn connection(&self) -> Option<Epoch> {
+        let (CommandState::Sent { epoch, .. } | CommandState::Acknowledged { epoch, .. }) = self.state else {
+            return None;
+        };
+        (epoch != NO_CONNECTION).then_some(epoch)
+    }
+
+    /// Returns true if it is handed out, so that its agent may be executing it.
+    pub fn is_out(&self) -> bool {
+        self.connection().is_some()
+    }
+
+    /// Returns the time at which an open command expires or times out, whichever is first. Acknowledged commands do not expire.
+    pub(crate) fn next_stop(&self) -> Option<(u64, StopCause)> {
+        if self.state.is_final() || self.stop().is_some() {
+            return None;
+        }
+        let expiry = match self.state {
+            CommandState::Acknowledged { .. } => None,
+            _ => self.expires_at.map(|at| (at.0, StopCause::Expiry)),
+        };
+        let timeout_at = self.execution().and_then(|execution| execution.timeout_at);
+        let timeout = timeout_at.map(|at| (at.0, StopCause::Timeout));
+        expiry.into_iter().chain(timeout).min_by_key(|(at, _)| *at)
     }
 
     /// Returns true if its payload and its result were removed.
@@ -136,14 +195,10 @@ impl Command {
     pub fn backoff(&self) -> Option<Deadline> {
         match &self.state {
             CommandState::Pending { not_before } => Some(*not_before),
-            CommandState::Sent {
-                epoch: Epoch(0),
-                deadline,
-                ..
-            } => Some(*deadline),
-            CommandState::Sent { .. }
-            | CommandState::Acknowledged { .. }
-            | CommandState::Completed { .. }
+            CommandState::Sent { deadline, .. } | CommandState::Acknowledged { deadline, .. } => {
+                (!self.is_out()).then_some(*deadline)
+            }
+            CommandState::Completed { .. }
             | CommandState::Failed { .. }
             | CommandState::Cancelled { .. }
             | CommandState::Expired { .. } => None,
@@ -169,7 +224,10 @@ impl Record for Command {
             }
             _ => self.last_error.as_ref().map_or(0, ArcStr::len),
         };
-        OVERHEAD + (size_of::<Self>() + self.text_bytes() + error) as u64
+        let custom = self
+            .execution()
+            .map_or(0, |execution| size_of::<CustomPayload>() + execution.heap_bytes());
+        OVERHEAD + (size_of::<Self>() + self.text_bytes() + error + custom) as u64
     }
 
     fn stamp(&mut self, _: Option<&Self>, revision: Revision, _: Timestamp) {
@@ -190,7 +248,10 @@ impl Correct for Command {
             | CommandState::Cancelled { at, .. }
             | CommandState::Expired { at } => at.correct(correction),
         }
-        correction.expiry(self.created_at, &mut self.expires_at);
+        correction.expiry(self.queued_at(), &mut self.expires_at);
+        if let Some(execution) = self.execution_mut() {
+            execution.correct(correction);
+        }
         self.created_at.correct(correction);
         self.sent_at.correct(correction);
         self.acknowledged_at.correct(correction);
@@ -264,8 +325,8 @@ pub enum CommandState {
     },
     /// Sent over a connection.
     Sent {
-        /// Epoch of the connection. `Epoch(0)` means that the command was not acknowledged in time and will be sent
-        /// again: its state does not go back to pending within a run.
+        /// Epoch of the connection. `Epoch(0)` means that the command will be handed out again: its state does not go back to
+        /// pending within a run.
         epoch: Epoch,
         /// Time at which it was sent.
         at: Timestamp,
@@ -274,11 +335,11 @@ pub enum CommandState {
     },
     /// Acknowledged by the agent; in progress.
     Acknowledged {
-        /// Epoch of the connection over which it was last sent.
+        /// Epoch of the connection over which it was last sent, or `Epoch(0)` as in [`CommandState::Sent`].
         epoch: Epoch,
         /// Time of the acknowledgement.
         at: Timestamp,
-        /// Time at which the result is overdue. Ignored while the agent is offline.
+        /// Time at which the result is overdue, which is ignored while the agent is offline; with `Epoch(0)`, as in [`CommandState::Sent`].
         deadline: Deadline,
     },
     /// Succeeded. Final.
@@ -302,7 +363,7 @@ pub enum CommandState {
         /// Time of the end.
         at: Timestamp,
     },
-    /// Not acknowledged before its expiry. Final unless an operator retries it.
+    /// Expired. Final unless an operator retries it.
     Expired {
         /// Time of the end.
         at: Timestamp,

@@ -3,17 +3,21 @@
 use std::sync::Arc;
 
 use regent_types::command::MAX_JSON_BYTES;
+use regent_types::level::Since;
 use regent_types::{AgentId, CommandId, Principal, SessionName};
 use serde::{Deserialize, Serialize};
 
-use super::{NewCommand, cancelled, finish, next_run, queue, trim};
+use super::{NewCommand, cancelled, execution, finish, next_run, queue, trim};
 use crate::limits::{
-    MAX_ACTION, MAX_OPEN_COMMANDS_EACH, MAX_QUEUE, MAX_QUEUE_FOR_SENDERS, MAX_SENT_COMMANDS_EACH, MAX_SPAN_MS,
+    MAX_ACTION, MAX_ATTEMPTS, MAX_OPEN_COMMANDS_EACH, MAX_QUEUE, MAX_QUEUE_FOR_SENDERS,
+    MAX_SENT_COMMANDS_EACH, MAX_SPAN_MS,
 };
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
 use crate::reactions;
-use crate::record::{Action, Agent, Command, CommandState, CustomPayload, Payload, User};
+use crate::record::{
+    Action, Agent, Command, CommandState, CustomPayload, Execution, ExecutionLimits, Payload, StopCause, User,
+};
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
 
@@ -30,6 +34,8 @@ pub struct CreateCommand {
     pub payload: String,
     /// The command expires after this many milliseconds unless it is acknowledged.
     pub expires_ms: Option<u64>,
+    #[serde(with = "Since::<3>")]
+    pub limits: ExecutionLimits,
 }
 
 /// Queues a command. Session actions are handled like a request to the session itself.
@@ -39,7 +45,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateCommand) -> Applied {
     } else {
         txn.authorize(Permission::SendSessionAction)?;
     }
-    txn.state().require::<Agent>(&op.agent)?;
+    check_limits(txn.state().require::<Agent>(&op.agent)?, op)?;
     if op.payload.len() > MAX_JSON_BYTES {
         return Err(Rejection::invalid(
             "payload",
@@ -69,6 +75,33 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateCommand) -> Applied {
     }
 }
 
+fn check_limits(agent: &Agent, op: &CreateCommand) -> Result<(), Rejection> {
+    let ExecutionLimits {
+        timeout_ms,
+        max_attempts,
+    } = op.limits;
+    for (field, value, max) in [
+        ("timeout", timeout_ms, MAX_SPAN_MS),
+        ("maxAttempts", max_attempts.map(u64::from), MAX_ATTEMPTS.into()),
+    ] {
+        if value.is_some() && !matches!(op.action, Action::Custom(_)) {
+            return Err(Rejection::invalid(
+                field,
+                "is only for custom actions; remove the field",
+            ));
+        }
+        if value.is_some_and(|value| value == 0 || value > max) {
+            return Err(Rejection::invalid(field, format!("must be between 1 and {max}")));
+        }
+    }
+    // For an agent that is offline, the hand-out checks this.
+    let has_no_name = agent.leading().is_some() && agent.leading_replica().is_none();
+    match execution::refusal_without_replica(&agent.id, max_attempts) {
+        Some(refusal) if has_no_name => Err(Rejection::invalid("maxAttempts", refusal)),
+        Some(_) | None => Ok(()),
+    }
+}
+
 fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
     if name.is_empty() || name.len() > MAX_ACTION {
         return Err(Rejection::invalid(
@@ -86,17 +119,7 @@ fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
         reactions::address_session(txn, name, &mut new)?;
     }
 
-    let limit = if txn.has_limits() {
-        MAX_QUEUE_FOR_SENDERS
-    } else {
-        MAX_QUEUE
-    };
-    if txn.state().queued(&op.agent) >= limit {
-        return Err(Rejection::Busy(format!(
-            "{limit} commands are queued for agent {}, which is the maximum; try again later",
-            op.agent
-        )));
-    }
+    check_queue(txn, &op.agent)?;
     let Some(Principal::User(sender)) = txn.actor.principal() else {
         return Err(Rejection::Forbidden(
             "only users can send custom actions".to_owned(),
@@ -107,6 +130,10 @@ fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
         json: op.payload.as_str().into(),
         sender: sender.name.clone(),
         sender_id: sender.id,
+        execution: Execution {
+            limits: op.limits,
+            ..Execution::default()
+        },
     };
     trim::check_room(txn.state(), &payload)?;
     if txn.has_limits() {
@@ -115,6 +142,20 @@ fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
 
     new.expires_at = op.expires_ms.map(|ms| txn.now().plus(ms));
     Ok(queue(txn, new.with(Payload::Custom(Arc::new(payload)))).into())
+}
+
+fn check_queue(txn: &Txn<'_>, agent: &AgentId) -> Result<(), Rejection> {
+    let limit = if txn.has_limits() {
+        MAX_QUEUE_FOR_SENDERS
+    } else {
+        MAX_QUEUE
+    };
+    if txn.state().queued(agent) >= limit {
+        return Err(Rejection::Busy(format!(
+            "{limit} commands are queued for agent {agent}, which is the maximum; try again later"
+        )));
+    }
+    Ok(())
 }
 
 /// Rejects a sender with too many open commands. Deletes the oldest ended command of a sender with too many.
@@ -144,33 +185,41 @@ fn make_room_for(txn: &mut Txn<'_>, sender: &User) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Cancels a command before it is acknowledged. Of the session actions, only a start can be cancelled after it was
-/// sent, and the session is then stopped: the agent may be executing the command already.
+/// Cancels a custom action, or asks its agent to stop it. Other commands can be cancelled until they are acknowledged, and only a
+/// start after it was sent. Its session is then stopped: the agent may be executing the command already.
 pub(crate) fn cancel(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
     let command = txn.state().require::<Command>(id)?.clone();
     txn.authorize(Permission::CancelCommand(&command))?;
-    if !matches!(
-        command.state,
-        CommandState::Pending { .. } | CommandState::Sent { .. }
-    ) {
-        return Err(Rejection::WrongState(format!(
-            "command {id} is {} and cannot be cancelled: only commands that are not acknowledged yet can",
-            command.state.as_str()
-        )));
+    let refusal = |why| {
+        let status = command.state.as_str();
+        Err(Rejection::WrongState(format!(
+            "command {id} is {status} and cannot be cancelled: {why}"
+        )))
+    };
+    if command.state.is_final() {
+        return refusal("it has ended");
+    }
+    let cause = if txn.has_limits() {
+        StopCause::Sender
+    } else {
+        StopCause::Operator
+    };
+    if execution::of(txn.state(), &command).is_some() {
+        return Ok(execution::request_stop(txn, &command, cause).into());
+    }
+    // Below feature level 3, the record cannot say that a custom action was asked to stop.
+    let may_run = command.custom().is_some() && command.attempts > 0;
+    if may_run || matches!(command.state, CommandState::Acknowledged { .. }) {
+        return refusal("its agent may be executing it");
     }
     reactions::check_cancel(txn.state(), &command)?;
-    let reason = if txn.has_limits() {
-        "cancelled by its sender"
-    } else {
-        "cancelled by an operator"
-    };
-    let state = cancelled(txn, reason);
+    let state = cancelled(txn, &cause.to_string());
     let command = finish(txn, &command, state);
     reactions::command_cancelled(txn, &command);
     Ok(command.into())
 }
 
-/// Retries a command that failed, expired or was cancelled.
+/// Queues a command again that failed, expired or was cancelled, behind all others.
 pub(crate) fn retry(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
     txn.authorize(Permission::RetryCommand)?;
     let command = txn.state().require::<Command>(id)?.clone();
@@ -198,19 +247,22 @@ pub(crate) fn retry(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
         )));
     }
     if let Some(payload) = command.custom() {
+        check_queue(txn, &command.agent)?;
         trim::check_room(txn.state(), payload)?;
     }
     reactions::check_retry(txn.state(), &command)?;
     let now = txn.now();
-    let next = Command {
+    let mut next = Command {
+        seq: txn.next_seq(),
         automatic_runs: 0,
         // The command gets its full time again.
         expires_at: command
             .expires_at
-            .map(|at| now.plus(at.0.saturating_sub(command.created_at.0))),
+            .map(|at| now.plus(at.0.saturating_sub(command.queued_at().0))),
         last_error: None,
         ..next_run(&command, now.after(0))
     };
+    execution::close_run(txn, &command, &command.state, &mut next);
     let command = txn.put(EventKind::CommandStatus, next);
     reactions::command_rerun(txn, &command);
     Ok(command.into())

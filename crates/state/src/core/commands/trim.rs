@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use arcstr::ArcStr;
 use regent_types::{AgentId, CommandId};
 
 use crate::limits::{
@@ -91,11 +92,9 @@ pub(crate) fn trim(txn: &mut Txn<'_>, id: &CommandId) {
 
 /// Returns `None` unless the action is a custom one.
 pub(super) fn without_texts(command: &Command) -> Option<Command> {
-    let custom = command.custom()?;
     let payload = CustomPayload {
-        json: Box::default(),
-        sender: custom.sender.clone(),
-        sender_id: custom.sender_id,
+        json: ArcStr::new(),
+        ..command.custom()?.clone()
     };
     let mut trimmed = Command {
         payload: Payload::Trimmed(Arc::new(payload)),

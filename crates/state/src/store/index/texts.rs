@@ -26,7 +26,20 @@ pub(crate) struct Sizes {
 }
 
 impl Texts {
-    pub(super) fn add(&mut self, command: &Command) {
+    pub(super) fn change(&mut self, old: Option<&Command>, new: Option<&Command>) {
+        let key = |command: &Command| (counted(command), command.state.ended_at());
+        if old.map(key) == new.map(key) {
+            return;
+        }
+        if let Some(old) = old {
+            self.remove(old);
+        }
+        if let Some(new) = new {
+            self.add(new);
+        }
+    }
+
+    fn add(&mut self, command: &Command) {
         let Some((sender, bytes)) = counted(command) else {
             return;
         };
@@ -41,7 +54,7 @@ impl Texts {
         }
     }
 
-    pub(super) fn remove(&mut self, command: &Command) {
+    fn remove(&mut self, command: &Command) {
         let Some((sender, bytes)) = counted(command) else {
             return;
         };

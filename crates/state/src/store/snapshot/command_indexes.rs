@@ -45,10 +45,10 @@ impl CommandIndexBuilder {
             self.by_session
                 .push((rank, (name.clone(), command.seq), command.id.clone()));
         }
-        index.add_to_sender(command);
+        index.change_sent_command(None, Some(command));
         match command.state.ended_at() {
             Some(at) => self.ended.push((at, command.id.clone())),
-            None => index.add_open_command(command),
+            None => index.change_open_command(None, Some(command)),
         }
         self.by_position.push((record.seq, record.clone()));
     }

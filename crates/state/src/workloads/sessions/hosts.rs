@@ -37,6 +37,7 @@ use super::placement::{self, Demand};
 use super::queue;
 use super::requests::{self, SessionOperation, wrong_state};
 use crate::core::commands::{self, NewCommand};
+use crate::core::leases;
 use crate::outcome::{Applied, Outcome, Rejection, check_revision};
 use crate::policy::Permission;
 use crate::record::{
@@ -232,6 +233,7 @@ pub(crate) fn declare_lost(txn: &mut Txn<'_>, id: &AgentId, powered_off: bool) -
         return Ok(Outcome::Unfinished);
     }
     give_up(txn, id, "was declared lost");
+    leases::revoke_of_agent(txn, id, "the agent was declared lost");
     if powered_off && let Some(lease) = txn.state().host_lease(id).cloned() {
         let why = "its machine was declared powered off";
         txn.remove::<Lease>(EventKind::LeaseForceReleased, &lease.name, why);
@@ -585,8 +587,7 @@ fn fail_commands_of(txn: &mut Txn<'_>, session: &Session, error: &str) {
 
 fn fail_commands(txn: &mut Txn<'_>, open: Vec<Arc<Command>>, error: &str) {
     for command in open {
-        let failure = commands::failure(txn, error);
-        commands::finish(txn, &command, failure);
+        commands::abort(txn, &command, error);
     }
 }
 

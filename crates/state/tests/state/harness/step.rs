@@ -1331,6 +1331,10 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 action: step.raw("action").unwrap_or("custom").to_owned().into(),
                 payload: step.text("payload", "{}"),
                 expires_ms: step.number("expires"),
+                limits: regent_state::record::ExecutionLimits {
+                    timeout_ms: step.number("timeout"),
+                    max_attempts: step.number("max-attempts").map(|n| u32::try_from(n).unwrap()),
+                },
             };
             (Operation::CreateCommand(op), false)
         }
@@ -1391,6 +1395,31 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 details: outcome(step),
             };
             (op, true)
+        }
+        "progress" => {
+            let id = command(step.arg(0));
+            let by = agent_of(&id);
+            let op = regent_state::operation::CommandProgressed {
+                report: CommandReport {
+                    id,
+                    run,
+                    epoch: leading(&by),
+                    agent: by,
+                },
+                progress: regent_state::record::Progress {
+                    message: step.arg(1).into(),
+                    percent: None,
+                },
+            };
+            (Operation::CommandProgressed(op), true)
+        }
+        "resign" => {
+            let id = agent(step.arg(0));
+            let op = regent_state::operation::Resign {
+                epoch: leading(&id),
+                agent: id,
+            };
+            (Operation::Resign(op), true)
         }
         "overdue" => {
             let id = command(step.arg(0));
@@ -1689,6 +1718,8 @@ fn capacity(step: &Step<'_>) -> Capacity {
 fn outcome(step: &Step<'_>) -> OutcomeDetails {
     OutcomeDetails {
         omitted: None,
+        is_stopped: step.flag("stopped"),
+        progress: None,
         waits_for: step.raw("waits-for").map(|_| step.text("waits-for", "")),
         is_home_missing: step.flag("home-missing"),
         is_waiting: step.flag("waiting"),

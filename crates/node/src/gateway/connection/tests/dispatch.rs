@@ -1,4 +1,4 @@
-//! Tests of dispatching commands.
+//! Tests of the commands that a gateway must ask for. Below feature level 3, those are all.
 
 use super::*;
 
@@ -34,11 +34,7 @@ fn command_is_sent_once_and_only_after_it_was_applied() {
     let again = world.propose_as_node(operation);
     assert!(matches!(again, Ok(Outcome::Stale)), "{again:?}");
     let decided = Ok((world.state.revision(), again));
-    connection.on_dispatch_result(
-        (id, run, attempt, epoch),
-        decided,
-        (&world.state, world.now, Time(0)),
-    );
+    connection.on_dispatch_result(id, epoch, decided, world.now);
     world.settle(&mut connection);
     let command = world.command();
     assert_eq!(
@@ -55,20 +51,10 @@ fn undecided_dispatch_is_retried_after_a_delay() {
     let mut connection = world.joined();
     world.queue("c1");
     connection.on_state(&world.state, world.now, world.now, Time(0));
-    let Some(Effect::Dispatch {
-        id,
-        run,
-        attempt,
-        epoch,
-    }) = connection.take_effects().pop()
-    else {
+    let Some(Effect::Dispatch { id, epoch, .. }) = connection.take_effects().pop() else {
         panic!()
     };
-    connection.on_dispatch_result(
-        (id, run, attempt, epoch),
-        Err("no leader".into()),
-        (&world.state, world.now, Time(0)),
-    );
+    connection.on_dispatch_result(id, epoch, Err("no leader".into()), world.now);
     world.advance(&mut connection, commands::RETRY_MS);
     assert_eq!(world.command().command_id.as_str(), "c1");
 }
@@ -97,15 +83,11 @@ fn lagging_node_does_not_dispatch_a_command_twice() {
         attempt,
     });
     let decided = Ok((world.state.revision(), applied));
-    connection.on_dispatch_result(
-        (id, run, attempt, epoch),
-        decided,
-        (&lagging_state, world.now, Time(0)),
-    );
-    assert!(matches!(&connection.take_effects()[..], [Effect::Send(_)]));
+    connection.on_dispatch_result(id, epoch, decided, world.now);
     connection.on_state(&lagging_state, world.now, world.now, Time(0));
     assert!(connection.take_effects().is_empty());
     world.settle(&mut connection);
+    assert_eq!(world.command().attempt, 1);
     assert!(world.sent.is_empty());
 }
 
@@ -115,21 +97,11 @@ fn rejected_dispatch_is_retried_after_a_delay() {
     let mut connection = world.joined();
     world.queue("c1");
     connection.on_state(&world.state, world.now, world.now, Time(0));
-    let Some(Effect::Dispatch {
-        id,
-        run,
-        attempt,
-        epoch,
-    }) = connection.take_effects().pop()
-    else {
+    let Some(Effect::Dispatch { id, epoch, .. }) = connection.take_effects().pop() else {
         panic!()
     };
     let decided = Ok((world.state.revision(), Ok(Outcome::Stale)));
-    connection.on_dispatch_result(
-        (id, run, attempt, epoch),
-        decided,
-        (&world.state, world.now, Time(0)),
-    );
+    connection.on_dispatch_result(id, epoch, decided, world.now);
     world.settle(&mut connection);
     assert!(world.sent.is_empty());
     world.advance(&mut connection, HEARTBEAT);

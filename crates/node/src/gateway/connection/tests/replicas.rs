@@ -4,10 +4,10 @@ use regent_types::frame::{LeaseGrantedFrame, LeaseObservedFrame};
 
 use super::*;
 
-const CAMPAIGN: &str = r#"{"type":"lease_campaign","payload":{"name":"agent/a","ttlMs":4000}}"#;
+pub(super) const CAMPAIGN: &str = r#"{"type":"lease_campaign","payload":{"name":"agent/a","ttlMs":4000}}"#;
 
 impl World {
-    fn replica(&mut self, name: &str) -> Connection {
+    pub(super) fn replica(&mut self, name: &str) -> Connection {
         let mut connection = self.connection_of(name);
         self.text(&mut connection, HELLO);
         assert_eq!(
@@ -26,7 +26,7 @@ impl World {
         }
     }
 
-    fn granted(&mut self) -> LeaseGrantedFrame {
+    pub(super) fn granted(&mut self) -> LeaseGrantedFrame {
         match self.frame() {
             ServerFrame::LeaseGranted(granted) => granted,
             other => panic!("{other:?}"),
@@ -40,7 +40,7 @@ impl World {
         }
     }
 
-    fn lost(&mut self) -> LeaseName {
+    pub(super) fn lost(&mut self) -> LeaseName {
         match self.frame() {
             ServerFrame::LeaseLost(lost) => lost.name,
             other => panic!("{other:?}"),
@@ -48,7 +48,11 @@ impl World {
     }
 
     /// Sends `hello` again with the granted token, as a replica does to take over.
-    fn take_over(&mut self, connection: &mut Connection, token: FencingToken) -> Option<FencingToken> {
+    pub(super) fn take_over(
+        &mut self,
+        connection: &mut Connection,
+        token: FencingToken,
+    ) -> Option<FencingToken> {
         let hello = format!(
             r#"{{"type":"hello","payload":{{"protocol":3,"runtimeId":"r","sessions":[],"leases":[{{"name":"agent/a","token":{token}}}]}}}}"#
         );

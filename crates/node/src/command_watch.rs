@@ -1,0 +1,72 @@
+//! Wakes the requests that wait for a command, each only for its own. Otherwise every commit would wake all of them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use regent_types::CommandId;
+use tokio::sync::watch;
+
+/// Commands for which requests wait at this node. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct CommandWatch(Arc<Mutex<BTreeMap<CommandId, watch::Sender<()>>>>);
+
+/// Interest of one request in a command. It ends on drop.
+pub struct Subscription<'a> {
+    watch: &'a CommandWatch,
+    id: CommandId,
+    /// Marked as changed by each later event of the command, and when this node has missed events.
+    pub changes: watch::Receiver<()>,
+}
+
+impl CommandWatch {
+    pub fn subscribe(&self, id: &CommandId) -> Subscription<'_> {
+        Subscription {
+            watch: self,
+            id: id.clone(),
+            changes: self.0.lock().entry(id.clone()).or_default().subscribe(),
+        }
+    }
+
+    pub(crate) fn wake(&self, id: &CommandId) {
+        if let Some(sender) = self.0.lock().get(id) {
+            sender.send_replace(());
+        }
+    }
+
+    pub(crate) fn wake_all(&self) {
+        for sender in self.0.lock().values() {
+            sender.send_replace(());
+        }
+    }
+}
+
+impl Drop for Subscription<'_> {
+    fn drop(&mut self) {
+        let mut waiting = self.watch.0.lock();
+        // The receiver is dropped under the lock, so that the last of two subscriptions sees that it is the last.
+        self.changes = watch::Sender::new(()).subscribe();
+        if waiting.get(&self.id).is_some_and(watch::Sender::is_closed) {
+            waiting.remove(&self.id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_is_woken_only_for_its_command() {
+        let watch = CommandWatch::default();
+        let [one, other] = ["a", "b"].map(|id| CommandId::new(id).unwrap());
+        let (first, second) = (watch.subscribe(&one), watch.subscribe(&one));
+        watch.wake(&other);
+        assert!(!first.changes.has_changed().unwrap());
+        drop(first);
+        watch.wake(&one);
+        assert!(second.changes.has_changed().unwrap());
+        drop(second);
+        assert!(watch.0.lock().is_empty());
+    }
+}
