@@ -79,7 +79,7 @@ pub mod record {
 }
 
 pub use self::core::commands::LEVEL as HAND_OUT_LEVEL;
-pub use self::core::commands::hand_out::{ChangePosition, MAX_DELIVERABLE};
+pub use self::core::commands::hand_out::MAX_DELIVERABLE;
 pub use self::core::members::MAX_MEMBERS;
 pub use self::core::tokens::MAX_TOKENS_PER_SUBJECT;
 pub use actor::Identity;

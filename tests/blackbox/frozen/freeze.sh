@@ -137,8 +137,8 @@ write POST agents/register '{"agentId": "away", "platform": "docker", "region": 
     "senders": {"users": ["alice"], "groups": ["staff"]}}'
 write POST agents/register '{"agentId": "reserved", "platform": "docker", "allowedUsers": []}'
 write POST agents/away/commands '{"action": "waits", "payload": {"a": 1}, "expiresIn": "1h"}'
-write POST agents/away/commands '{"action": "cancelled"}'
-write POST "commands/$(jq -r .commandId response)/cancel"
+write POST agents/away/commands '{"action": "cancelled", "timeout": "1m", "maxAttempts": 2}'
+for step in cancel retry cancel; do write POST "commands/$(jq -r .commandId response)/$step"; done
 write POST agents/away/cordon
 write POST agents/register '{"agentId": "worker", "platform": "process", "region": "eu", "labels": {"disk": "fast"}}'
 api POST agents/worker/token | jq -r .token >agent.token

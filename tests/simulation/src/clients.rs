@@ -8,9 +8,11 @@ mod host_lease;
 pub mod http;
 pub mod leases;
 pub mod registers;
+pub mod senders;
 pub mod sessions;
 pub mod watchdog;
 pub mod watches;
+pub mod workers;
 
 /// Number of machines for clients.
 pub const CLIENT_MACHINES: usize = 2;

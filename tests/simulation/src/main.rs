@@ -35,9 +35,12 @@ struct Args {
     /// Check exclusive sessions instead, with more faults of agents and their machines
     #[arg(long, conflicts_with = "availability")]
     exclusive: bool,
+    /// Check custom actions against a diary of their handlers instead
+    #[arg(long, conflicts_with_all = ["availability", "exclusive"])]
+    commands: bool,
     /// Check instead that a leader appends no expiry of an earlier term
     #[cfg(feature = "testing")]
-    #[arg(long, conflicts_with_all = ["availability", "exclusive"])]
+    #[arg(long, conflicts_with_all = ["availability", "exclusive", "commands"])]
     stalled_leader: bool,
     /// Number of seeds to run in parallel [default: number of processors]
     #[arg(long)]
@@ -128,6 +131,9 @@ fn run_in_subprocess(args: &Args, seed: u64) -> anyhow::Result<(bool, u64)> {
     if args.exclusive {
         command.arg("--exclusive");
     }
+    if args.commands {
+        command.arg("--commands");
+    }
     #[cfg(feature = "testing")]
     if args.stalled_leader {
         command.arg("--stalled-leader");
@@ -174,6 +180,7 @@ fn run_seed(args: &Args) -> anyhow::Result<ExitCode> {
         scenario: match args.availability {
             Some(environment) => Scenario::Availability(environment),
             None if args.exclusive => Scenario::Exclusive,
+            None if args.commands => Scenario::Commands,
             #[cfg(feature = "testing")]
             None if args.stalled_leader => Scenario::StalledLeader,
             None => Scenario::RandomFaults,

@@ -1,6 +1,7 @@
 //! Runs one seed: starts a cluster, injects faults while clients use it, heals it, and checks the result.
 
 mod availability;
+mod commands;
 mod exclusive;
 #[cfg(feature = "testing")]
 mod stalled_leader;
@@ -23,7 +24,7 @@ pub use self::availability::Environment;
 use crate::clients::agents::{self, AgentConfig, Target};
 use crate::clients::context::{ClientContext, Location};
 use crate::clients::history::History;
-use crate::clients::{AGENT_MACHINES, CLIENT_MACHINES, leases, registers, sessions, watches};
+use crate::clients::{AGENT_MACHINES, CLIENT_MACHINES, leases, registers, sessions, watches, workers};
 use crate::cluster::{Cluster, random_rate};
 use crate::fault_injector::FaultInjector;
 use crate::machine::{Machine, TICK_MS};
@@ -61,6 +62,8 @@ pub enum Scenario {
     RandomFaults,
     /// Exclusive sessions under random faults.
     Exclusive,
+    /// Custom actions under random faults.
+    Commands,
     /// Each tolerable fault once, in this environment.
     Availability(Environment),
     /// A leader stalls with an expiry for two terms.
@@ -156,10 +159,12 @@ pub fn run(plan: &Plan, trace: &Trace) -> std::io::Result<Report> {
         rng,
         recovered_ms: None,
         injector: None,
+        runs_workers: false,
     };
     let verdict = match plan.scenario {
         Scenario::RandomFaults => simulation.run(plan),
         Scenario::Exclusive => simulation.check_exclusive(plan),
+        Scenario::Commands => simulation.check_commands(plan),
         Scenario::Availability(environment) => simulation.check_availability(environment),
         #[cfg(feature = "testing")]
         Scenario::StalledLeader => simulation.check_stalled_leader(),
@@ -179,7 +184,7 @@ pub fn run(plan: &Plan, trace: &Trace) -> std::io::Result<Report> {
         simulated_ms: simulation.now,
         trace: sum,
         lines,
-        summary: simulation.summary() + &simulation.exclusive_summary(),
+        summary: simulation.summary() + &simulation.exclusive_summary() + &simulation.commands_summary(),
     })
 }
 
@@ -231,6 +236,8 @@ struct Simulation {
     rng: StdRng,
     recovered_ms: Option<u64>,
     injector: Option<FaultInjector>,
+    /// True if the agents execute custom actions, and no sessions.
+    runs_workers: bool,
 }
 
 impl Simulation {
@@ -472,6 +479,10 @@ impl Simulation {
         self.network.power_on(location.host);
         let (config, target) = self.agents[agent].clone();
         let rng = StdRng::seed_from_u64(self.rng.random());
+        if self.runs_workers {
+            let work = workers::run(self.context.clone(), location, config, rng);
+            return self.clients[machine].switch_on(self.now, work);
+        }
         let work = agents::run(self.context.clone(), location, config, target, rng);
         self.clients[machine].switch_on(self.now, work);
     }

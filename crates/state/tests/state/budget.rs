@@ -22,7 +22,6 @@ fn full() -> World {
          obey a
          agent away
          command running agent=a
-         sent running
          budget 16Mi",
     );
     let refusal = (0..40)
@@ -137,7 +136,6 @@ fn results_can_exceed_the_budget_only_by_a_reserve() {
     }
     play(&mut world, "budget 16Mi\n complete running");
     for n in 0..6 {
-        world.step(&format!("sent r{n}"));
         world.step(&format!("complete r{n} result={}", text(500_000)));
     }
     let command = |id: &str| world.state.command(&id.parse().unwrap()).unwrap();

@@ -57,7 +57,13 @@ fn each_text_is_logged_once() {
     let created = logged(&mut world, &format!("command c payload={}", text()));
     assert!(created < TEXT_BYTES + CHANGE_BYTES, "{created}");
     for step in [
-        "sent c", "ack c", "fail c", "retry c", "cancel c", "retry c", "sent c",
+        "ack c",
+        "progress c half",
+        "fail c",
+        "retry c",
+        "cancel c",
+        "fail c stopped",
+        "retry c",
     ] {
         let bytes = logged(&mut world, step);
         assert!(bytes < CHANGE_BYTES, "{step}: {bytes}");
@@ -84,7 +90,7 @@ fn metadata_is_logged_once() {
         world.state.agent(&"large".parse().unwrap()).unwrap().metadata,
         text()
     );
-    play(&mut world, "cordon large\n create s command=c\n sent c");
+    play(&mut world, "cordon large\n create s command=c");
     play(&mut world, &format!("complete c metadata={}", text()));
     for step in [
         "connect large",
@@ -154,6 +160,7 @@ fn deleting_an_agent_logs_no_payload() {
 fn restart_logs_no_queued_command() {
     for level in [2, 3] {
         let mut world = cluster(level);
+        world.step("cordon dev");
         let empty = logged(&mut world, "correct-time 3s");
         for id in ["a", "b", "c"] {
             world.step(&format!("command {id} payload={}", text()));
@@ -170,13 +177,7 @@ fn correction_neither_starts_nor_changes_a_pause() {
             let end = command(&world.state, id).backoff().unwrap();
             end.0.saturating_sub(world.cluster_now())
         };
-        for step in [
-            "command a",
-            "command b",
-            "advance 1s",
-            "sent a",
-            "fail a retryable",
-        ] {
+        for step in ["command a", "command b", "advance 1s", "fail a retryable"] {
             world.step(step);
         }
         let before = pause(&world, "a");
@@ -193,12 +194,7 @@ fn correction_neither_starts_nor_changes_a_pause() {
 #[test]
 fn events_share_the_payload_also_after_a_snapshot() {
     let mut world = cluster(3);
-    for step in [
-        &format!("command c payload={}", text()),
-        "sent c",
-        "ack c",
-        "complete c",
-    ] {
+    for step in [&format!("command c payload={}", text()), "ack c", "complete c"] {
         world.step(step);
     }
     let restarted = decode(&world.state.encode_chunks().collect::<Vec<_>>());
@@ -218,6 +214,7 @@ fn fitting(bytes: u64) -> usize {
 
 /// Sends commands `USER0`, `USER1`, ... as a new operator, and cancels them.
 fn end_commands(world: &mut World, user: &str, count: usize) {
+    world.step("cordon dev");
     world.is_unchecked = true;
     world.step(&format!("user {user} role=operator"));
     for n in 0..count {

@@ -66,7 +66,8 @@ pub(crate) fn check(old: &State, at: u64, keep_tokens: bool) {
             // Stop commands that clean up after failed starts.
             (CommandState::Pending { .. }, None) => assert_eq!(command.seq.0, new.revision()),
             (CommandState::Failed { error, .. }, Some(was)) if !was.state.is_final() => {
-                assert_eq!(&**error, "restored");
+                let caveat = command.custom().map_or("", |_| "; it may have run");
+                assert_eq!(**error, format!("restored{caveat}"));
             }
             (state, Some(was)) => assert!(state.is_final() && was.state == *state, "{command:?}"),
             (_, None) => panic!("{command:?} is new"),

@@ -330,7 +330,7 @@ impl Model {
     }
 
     fn obey(&mut self, n: usize) {
-        for command in self.world.state.deliverable(&id(n), self.world.cluster_now()) {
+        for command in self.world.commands_for(&id(n)) {
             self.step(&format!("sent {}", command.id));
             let machine = &mut self.machines[n];
             match (&command.action, &command.payload) {

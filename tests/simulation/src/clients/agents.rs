@@ -257,7 +257,8 @@ fn failed(error: String, retryable: bool) -> Outcome {
     }
 }
 
-type Socket = WebSocketStream<Join<Box<dyn AsyncRead + Send + Unpin>, Box<dyn AsyncWrite + Send + Unpin>>>;
+pub(super) type Socket =
+    WebSocketStream<Join<Box<dyn AsyncRead + Send + Unpin>, Box<dyn AsyncWrite + Send + Unpin>>>;
 
 /// State that a replica finds when it takes over: existing sessions, and outcomes of completed actions.
 type Takeover = (Vec<Observed>, Vec<(RunKey, Outcome)>);
@@ -710,7 +711,7 @@ async fn execute(
 }
 
 /// Connects to a node. With `registers`, first registers the agent there.
-async fn connect(
+pub(super) async fn connect(
     context: &ClientContext,
     location: Location,
     config: &AgentConfig,

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use regent_history::commands::Run;
 use regent_history::fencing::{Grant, Use};
 use regent_history::lease::Tenure;
 use regent_history::register::Call;
@@ -30,6 +31,10 @@ pub struct History {
     pub duplicates: Vec<String>,
     /// Messages about responses that the API does not allow.
     pub unexpected: Vec<String>,
+    /// Starts of the handlers of custom actions, in their order.
+    pub runs: Vec<Run>,
+    /// Tokens of the leases that replicas have released in order.
+    pub orderly_stops: Vec<u64>,
     /// Number of clients that have stopped.
     pub done: usize,
     /// Number of calls by result.

@@ -5,7 +5,7 @@
 
 use std::process::Command;
 
-use regent_history::{digest, effects, lease, monotonic, register};
+use regent_history::{commands, digest, effects, lease, monotonic, register};
 use regent_simulation::observer::{NO_GAPS, UNEXPECTED_EXIT};
 use regent_simulation::verdict::{ONE_EFFECT, PANICS};
 
@@ -90,6 +90,19 @@ fn second_copy_of_an_exclusive_session_is_detected() {
         20,
         &[effects::ONE_PROCESS],
     );
+}
+
+#[test]
+#[ignore = "minutes: tests/suites/run.sh consensus"]
+fn commands_that_the_cluster_ends_or_repeats_by_itself_are_detected() {
+    let contradiction: &[&str] = &[commands::TRUTH, commands::ORDER];
+    for (fault, checkers) in [
+        ("attempts-uncounted", &[commands::ATTEMPTS][..]),
+        ("timed-out-while-out", contradiction),
+        ("cancelled-while-out", contradiction),
+    ] {
+        assert_detected_with(&["--commands"], fault, 20, 30, checkers);
+    }
 }
 
 #[test]

@@ -41,6 +41,19 @@ fn exclusive_sessions_move_and_never_run_twice() {
     assert!(has_moved, "no session moved after its watchdog had ended it");
 }
 
+#[test]
+fn records_of_commands_agree_with_their_handlers() {
+    let run = simulate(&["--commands", "--seeds", "3", "--seconds", "20"]);
+    let output = text(&run);
+    assert!(run.status.success(), "{output}");
+    for status in ["completed", "failed", "cancelled", "expired"] {
+        assert!(
+            output.contains(&format!("{status:?}")),
+            "no command is {status}: {output}"
+        );
+    }
+}
+
 /// Guarantees that a failed seed can be reproduced: all machines receive the same bytes again.
 #[test]
 fn same_seed_gives_the_same_run() {

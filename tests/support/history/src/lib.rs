@@ -6,6 +6,7 @@
 //!
 //! All times in a history must come from one clock. Its unit does not matter.
 
+pub mod commands;
 pub mod digest;
 pub mod effects;
 pub mod fencing;

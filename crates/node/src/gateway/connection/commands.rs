@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use regent_state::record::Command;
-use regent_state::{Applied, ChangePosition, Outcome, State};
+use regent_state::record::{ChangePosition, Command};
+use regent_state::{Applied, Outcome, State};
 use regent_types::frame::{CommandFrame, CommandStop, ServerFrame};
 use regent_types::json_text::JsonText;
 use regent_types::{CommandId, Epoch, Revision, Time};
@@ -184,7 +184,7 @@ impl Connection {
         }
     }
 
-    /// Handles the result of `CommandSent` for the connection `epoch`.
+    /// Handles the result of `CommandSent` for the connection `epoch`. The next call of `on_state` acts on it.
     pub(in crate::gateway) fn on_dispatch_result(
         &mut self,
         id: CommandId,

@@ -10,33 +10,20 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use regent_types::{AgentId, CommandId, Epoch, Revision};
+use regent_types::{AgentId, CommandId, Epoch};
 
 use super::delivery::{self, Overdue};
 use super::{LEVEL, execution, failure, finish};
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
 use crate::reactions;
-use crate::record::{Agent, Command, CommandState, Scheduling, Timestamp};
+use crate::record::{Agent, ChangePosition, Command, CommandState, Scheduling, Timestamp};
 use crate::state::State;
 use crate::store::tables::{AnyKey, AnyRecord, EventKind};
 use crate::txn::Txn;
 
 /// Maximum number of commands that [`State::deliverable`] returns, and that one change set hands out.
 pub const MAX_DELIVERABLE: usize = 64;
-
-/// Position in the commands that are handed out to a connection. They are in the order of their last change.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ChangePosition(Revision, (Revision, u32));
-
-impl ChangePosition {
-    const LAST: Self = Self(Revision(u64::MAX), (Revision(u64::MAX), u32::MAX));
-
-    /// Returns the position of a command.
-    pub fn of(command: &Command) -> Self {
-        Self(command.changed, command.seq)
-    }
-}
 
 impl State {
     /// Returns the commands to hand out to the agent's leading connection now, in queue order. These are the first commands of

@@ -258,6 +258,19 @@ impl Correct for Command {
     }
 }
 
+/// Position in the commands that are handed out to a connection. They are in the order of their last change.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ChangePosition(Revision, (Revision, u32));
+
+impl ChangePosition {
+    pub(crate) const LAST: Self = Self(Revision(u64::MAX), (Revision(u64::MAX), u32::MAX));
+
+    /// Returns the position of a command.
+    pub fn of(command: &Command) -> Self {
+        Self(command.changed, command.seq)
+    }
+}
+
 /// Action of a command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[display("{}", self.as_str())]

@@ -4,8 +4,7 @@ use imbl::{OrdMap, OrdSet};
 use regent_types::{AgentId, CommandId, Epoch, Revision, SessionName};
 
 use super::{FIRST, QueuePosition, drop_from_map, drop_from_set};
-use crate::core::commands::hand_out::ChangePosition;
-use crate::record::{Command, CommandState, Deadline};
+use crate::record::{ChangePosition, Command, CommandState, Deadline};
 
 /// Key of a line: the commands of one session, or those without a session. Commands of a line run one after another.
 type Line = (AgentId, Option<SessionName>);

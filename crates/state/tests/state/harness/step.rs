@@ -362,12 +362,12 @@ fn run_timers(world: &mut World, step: &Step<'_>) -> String {
         .collect()
 }
 
-/// Sends and completes all deliverable commands of an agent. Returns one line for each. Measured homes have `home-bytes=`.
+/// Sends and completes the commands that an agent gets now. Returns one line for each. Measured homes have `home-bytes=`.
 fn obey(world: &mut World, step: &Step<'_>) -> String {
     let id = &agent(step.arg(0));
     let measured = step.raw("home-bytes").map(|bytes| format!("home-bytes={bytes}"));
     let mut text = String::new();
-    for command in world.state.deliverable(id, world.cluster_now()) {
+    for command in world.commands_for(id) {
         let files = match command.payload {
             Payload::CreateHome(id) => format!(", creates home {id}"),
             Payload::UseHome(id) => format!(", uses home {id}"),

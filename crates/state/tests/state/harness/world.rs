@@ -4,12 +4,14 @@
 //! checks that replicas reach the same state.
 
 use std::fmt::Write as _;
+use std::sync::Arc;
 
+use regent_state::record::{ChangePosition, Command};
 use regent_state::{
     Applied, Caller, EventId, Idempotency, Leadership, Meta, Operation, Rejection, Request, RestoreOptions,
     State,
 };
-use regent_types::{NodeId, Revision};
+use regent_types::{AgentId, NodeId, Revision};
 
 use super::{show, step};
 
@@ -95,6 +97,22 @@ impl World {
     /// Returns the cluster time. [`World::now`] is the log time.
     pub(crate) fn cluster_now(&self) -> u64 {
         self.state.cluster_time(self.now)
+    }
+
+    /// Returns the commands that an agent gets now: those that are handed out, and those that a gateway would ask for.
+    pub(crate) fn commands_for(&self, agent: &AgentId) -> Vec<Arc<Command>> {
+        let mut found = self.state.deliverable(agent, self.cluster_now());
+        if let Some(leading) = self.state.agent(agent).and_then(|agent| agent.leading())
+            && self.state.feature_level() >= regent_state::HAND_OUT_LEVEL
+        {
+            found.extend(
+                self.state
+                    .handed_to(agent, leading.epoch, ChangePosition::default())
+                    .cloned(),
+            );
+        }
+        found.sort_by_key(|command| command.seq);
+        found
     }
 
     /// Executes a step and returns its output.

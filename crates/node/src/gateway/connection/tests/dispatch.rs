@@ -55,6 +55,8 @@ fn undecided_dispatch_is_retried_after_a_delay() {
         panic!()
     };
     connection.on_dispatch_result(id, epoch, Err("no leader".into()), world.now);
+    world.settle(&mut connection);
+    assert!(world.sent.is_empty());
     world.advance(&mut connection, commands::RETRY_MS);
     assert_eq!(world.command().command_id.as_str(), "c1");
 }
