@@ -195,10 +195,8 @@ impl Controller {
             })),
             // Nodes request streams only from the leader. A deposed leader answers too, because a stream changes no state.
             ServerFrame::StreamOpen(request) => self.effects.push_back(Effect::OpenStream(Box::new(request))),
-            // The caller chooses the node, and looks for software.
-            ServerFrame::Members(_) | ServerFrame::Software(_) => {}
-            // Only custom actions are asked to stop, and this agent refuses those at once.
-            ServerFrame::CommandStop(_) => {}
+            // The caller chooses the node, and looks for software. Only custom actions are asked to stop, and this agent refuses them.
+            ServerFrame::Members(_) | ServerFrame::Software(_) | ServerFrame::CommandStop(_) => {}
             ServerFrame::Error(error) => tracing::warn!(error.detail, "the node has refused a frame"),
             ServerFrame::Ping(_) => self.send(AgentFrame::Pong(Empty {})),
             ServerFrame::Shutdown(reason) => {

@@ -22,6 +22,7 @@ use crate::store::codec::{self, CodecError};
 use crate::store::events::Events;
 use crate::store::idempotency::RecordedResult;
 use crate::store::install::Installation;
+use crate::store::tables::AnyRecord;
 use crate::txn::{Journal, Txn};
 
 /// A state with changes that may never be committed. It has no events.
@@ -121,9 +122,9 @@ impl State {
             txn.run(rule)
         };
         if let Ok(outcome) = &mut applied {
-            let is_current = outcome.latest(txn.state()).as_ref() == Some(outcome);
+            let is_current = txn.state().latest(outcome).as_ref() == Some(outcome);
             hand_out::after_rule(&mut txn);
-            if is_current && let Some(latest) = outcome.latest(txn.state()) {
+            if is_current && let Some(latest) = txn.state().latest(outcome) {
                 *outcome = latest;
             }
         }
@@ -141,6 +142,19 @@ impl State {
             txn.record(recorded);
         }
         applied
+    }
+
+    /// Returns an outcome with the current version of its command or session. A hand-out changes only those.
+    fn latest(&self, outcome: &Outcome) -> Option<Outcome> {
+        Some(match outcome {
+            Outcome::Record(AnyRecord::Command(command)) => self.command(&command.id)?.clone().into(),
+            Outcome::Record(AnyRecord::Session(session)) => self.session(&session.name)?.clone().into(),
+            Outcome::SessionAction { session, command } => Outcome::SessionAction {
+                session: self.session(&session.name)?.clone(),
+                command: command.clone(),
+            },
+            _ => return None,
+        })
     }
 
     /// Returns the recorded result if the request's idempotency key was used before.

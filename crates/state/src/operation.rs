@@ -17,14 +17,13 @@ use regent_types::{
 use serde::{Deserialize, Serialize};
 
 pub use crate::core::agents::RegisterAgent;
-pub use crate::core::agents::connections::AgentConnected;
+pub use crate::core::agents::connections::{AgentConnected, Resign};
 pub use crate::core::agents::copies::RefuseCopy;
 pub use crate::core::agents::reports::AgentFolders;
 pub use crate::core::cluster::browser_access::FinishOrder;
 pub use crate::core::cluster::quotas::ChangeQuota;
 pub use crate::core::cluster::{AuditedRequest, InitCluster};
-pub use crate::core::commands::delivery::{CommandReport, OutcomeDetails};
-pub use crate::core::commands::execution::{CommandProgressed, Resign};
+pub use crate::core::commands::delivery::{CommandProgressed, CommandReport, OutcomeDetails};
 pub use crate::core::commands::requests::CreateCommand;
 pub use crate::core::leases::queue::Campaign;
 pub use crate::core::logins::RenewLogin;
@@ -695,8 +694,8 @@ impl Operation {
                 details,
             } => commands::delivery::failed(txn, report, error, *retryable, details),
             Self::CommandOverdue { id, changed } => commands::delivery::overdue(txn, id, *changed),
-            Self::CommandProgressed(op) => commands::execution::progressed(txn, op),
-            Self::Resign(op) => commands::execution::resign(txn, op),
+            Self::CommandProgressed(op) => commands::delivery::progressed(txn, op),
+            Self::Resign(op) => agents::connections::resign(txn, op),
             Self::CancelCommand { id } => commands::requests::cancel(txn, id),
             Self::RetryCommand { id } => commands::requests::retry(txn, id),
             Self::DeleteCommand(id) => commands::requests::delete(txn, id),

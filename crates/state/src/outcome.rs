@@ -8,7 +8,6 @@ use regent_types::level::Since;
 use regent_types::{AgentId, CommandId, Epoch, FencingToken, HomeName, Revision, SessionName};
 
 use crate::record::{Candidate, Session};
-use crate::state::State;
 use crate::store::codec::{self, CodecError};
 use crate::store::tables::{AnyRecord, RecordKind, Stored};
 
@@ -64,19 +63,6 @@ impl Outcome {
             return None;
         };
         session.has_own_variables().then(|| Arc::make_mut(session))
-    }
-
-    /// Returns the outcome with the version of its command or session that `state` has. A hand-out changes only those.
-    pub(crate) fn latest(&self, state: &State) -> Option<Self> {
-        Some(match self {
-            Self::Record(AnyRecord::Command(command)) => state.command(&command.id)?.clone().into(),
-            Self::Record(AnyRecord::Session(session)) => state.session(&session.name)?.clone().into(),
-            Self::SessionAction { session, command } => Self::SessionAction {
-                session: state.session(&session.name)?.clone(),
-                command: command.clone(),
-            },
-            _ => return None,
-        })
     }
 
     /// Returns the record, if the outcome is one of this type.

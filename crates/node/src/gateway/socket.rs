@@ -477,7 +477,7 @@ impl ConnectionDriver {
             }
             Completion::Reported(subject, decided) => self.connection.on_report_result(&subject, decided),
             Completion::Dispatched(id, epoch, decided) => {
-                self.connection.on_dispatch_result(id, epoch, decided, now)
+                self.connection.on_dispatch_result(id, epoch, decided, now);
             }
             Completion::Renewed(name, token, seq, result) => {
                 if result.is_err() && node.check_available().is_err() {

@@ -502,6 +502,9 @@ async fn malformed_frames_do_not_affect_other_agents() {
         .send_text(r#"{"type":"tomorrow","payload":{"a":[1,2]}}"#.to_owned())
         .await;
     agent.send_binary(vec![0, 159, 146, 150]).await;
+    for _ in 0..8 {
+        assert!(agent.expect("error").await["detail"].is_string());
+    }
     node.post("agents/a/commands", json!({"action": "note"}))
         .await
         .ok(202);

@@ -137,6 +137,8 @@ confirm-accounts
 change-quota user=admin memory=1Gi
 delete-command c7
 budget 1Gi
+progress c7 half
+resign dev
 ";
 
 #[test]

@@ -12,6 +12,7 @@ use regent_types::{
 use serde::{Deserialize, Serialize};
 
 use super::{RegisterAgent, copies, describe, find};
+use crate::core::commands::execution;
 use crate::core::leases::{self, queue};
 use crate::core::tokens;
 use crate::outcome::{Applied, Outcome, Rejection};
@@ -59,6 +60,14 @@ pub struct AgentConnected {
     pub sessions: Option<reactions::Inventory>,
     /// Prefix for the ids of the commands that reconciliation creates: `{seed}-{n}`.
     pub command_seed: CommandId,
+}
+
+/// Arguments of [`Operation::Resign`](crate::Operation::Resign).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types say everything")]
+pub struct Resign {
+    pub agent: AgentId,
+    pub epoch: Epoch,
 }
 
 /// Accepts a connection. One without a replica name leads immediately. A replica leads if it holds the lease
@@ -356,6 +365,17 @@ pub(crate) fn drop_connection(
         reactions::agent_has_no_leader(txn, id);
     }
     true
+}
+
+/// Releases the lease of a replica that stops in order. It has reported each command that it has started.
+pub(crate) fn resign(txn: &mut Txn<'_>, op: &Resign) -> Applied {
+    txn.authorize(Permission::ActAsCluster)?;
+    let agent = txn.state().require_led_by(&op.agent, op.epoch)?;
+    let Some((_, token)) = agent.leader else {
+        return Err(Rejection::Superseded);
+    };
+    execution::refund_unstarted(txn, &op.agent);
+    leases::release(txn, &LeaseName::of_agent(&op.agent), token)
 }
 
 /// Handles the release of `agent/{id}` by the leading replica. The agent has no leader until the next replica takes

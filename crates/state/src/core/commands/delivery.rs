@@ -37,6 +37,14 @@ pub struct CommandReport {
     pub epoch: Epoch,
 }
 
+/// Arguments of [`Operation::CommandProgressed`](crate::Operation::CommandProgressed).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types say everything")]
+pub struct CommandProgressed {
+    pub report: CommandReport,
+    pub progress: Progress,
+}
+
 /// Details of a command's outcome.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutcomeDetails {
@@ -105,7 +113,7 @@ pub(crate) fn acked(txn: &mut Txn<'_>, report: &CommandReport) -> Applied {
 }
 
 /// Returns a command that was sent, as it is after an acknowledgement over the connection `epoch`.
-pub(super) fn acknowledged(txn: &Txn<'_>, command: &Command, epoch: Epoch) -> Command {
+fn acknowledged(txn: &Txn<'_>, command: &Command, epoch: Epoch) -> Command {
     let mut next = command.clone();
     if execution::of(txn.state(), command).is_some()
         && let Some(execution) = next.execution_mut()
@@ -124,12 +132,35 @@ pub(super) fn acknowledged(txn: &Txn<'_>, command: &Command, epoch: Epoch) -> Co
     next
 }
 
+/// Stores the progress of a command, which implies its acknowledgement.
+pub(crate) fn progressed(txn: &mut Txn<'_>, op: &CommandProgressed) -> Applied {
+    let command = current_run(txn, &op.report)?;
+    let Some(command) = command.filter(|command| command.is_out() && command.custom().is_some()) else {
+        return Ok(Outcome::Stale);
+    };
+    let mut next = acknowledged(txn, &command, op.report.epoch);
+    let kind = if next.state.status() == command.state.status() {
+        EventKind::CommandProgress
+    } else {
+        EventKind::CommandStatus
+    };
+    set_progress(txn, &mut next, &op.progress);
+    txn.put(kind, next);
+    Ok(Outcome::Done)
+}
+
+fn set_progress(txn: &Txn<'_>, command: &mut Command, progress: &Progress) {
+    if let Some(execution) = command.execution_mut() {
+        execution.attempt.progress = Some((progress.clone(), txn.now()));
+    }
+}
+
 /// Returns a command with what each report of its outcome implies.
 fn reported(txn: &Txn<'_>, command: &Command, details: &OutcomeDetails) -> Command {
     let mut next = command.clone();
     next.acknowledged_at = command.acknowledged_at.or(Some(txn.now()));
     if let Some(progress) = &details.progress {
-        execution::set_progress(txn, &mut next, progress);
+        set_progress(txn, &mut next, progress);
     }
     next
 }
@@ -361,7 +392,7 @@ fn fail(txn: &mut Txn<'_>, command: &Command, error: &str, retryable: bool) -> A
 
 /// Returns the command of a report if the report belongs to the current run. Rejects reports that do not come from the
 /// leading connection.
-pub(super) fn current_run(txn: &Txn<'_>, report: &CommandReport) -> Result<Option<Arc<Command>>, Rejection> {
+fn current_run(txn: &Txn<'_>, report: &CommandReport) -> Result<Option<Arc<Command>>, Rejection> {
     txn.authorize(Permission::ActAsCluster)?;
     if !is_leading(txn.state(), &report.agent, report.epoch) && !regent_faults::seeded(Fault::EpochUnchecked)
     {

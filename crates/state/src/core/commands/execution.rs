@@ -8,7 +8,7 @@
 //! | --- | --- | --- |
 //! | The connection breaks, and the lease holds. | | The next connection gets the same attempt. |
 //! | The lease ends. | [`lose_if_orphaned`] | The command waits for the next holder, or fails. |
-//! | A replica stops in order. | [`resign`] | A command that it has not started goes back without an attempt. |
+//! | A replica stops in order. | [`refund_unstarted`] | A command that it has not started goes back without an attempt. |
 //! | Cancel, expiry, timeout. | [`request_stop`] | The command ends if it is not handed out. |
 //!
 //! A command that names a session has a time limit besides, because the stop of that session would wait behind it. Actions of
@@ -18,39 +18,18 @@ use std::sync::Arc;
 
 use regent_faults::Fault;
 use regent_types::duration::HumanDuration;
-use regent_types::{AgentId, Epoch, LeaseName};
-use serde::{Deserialize, Serialize};
+use regent_types::{AgentId, LeaseName};
 
-use super::delivery::{CommandReport, acknowledged, current_run};
 use super::{LEVEL, failure, finish};
-use crate::core::leases;
 use crate::limits::{MAX_EARLIER_RUNS, MAX_RUN_ERROR};
-use crate::outcome::{Applied, Outcome, Rejection};
-use crate::policy::Permission;
 use crate::record::{
-    Agent, Attempt, Command, CommandState, EndedRun, Execution, Progress, RunEnding, Stop, StopCause,
+    Agent, Attempt, Command, CommandState, EndedRun, Execution, RunEnding, Stop, StopCause,
 };
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
 
 pub(crate) mod record;
-
-/// Arguments of [`Operation::CommandProgressed`](crate::Operation::CommandProgressed).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the names and types say everything")]
-pub struct CommandProgressed {
-    pub report: CommandReport,
-    pub progress: Progress,
-}
-
-/// Arguments of [`Operation::Resign`](crate::Operation::Resign).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the names and types say everything")]
-pub struct Resign {
-    pub agent: AgentId,
-    pub epoch: Epoch,
-}
 
 /// Returns the execution of a command that follows the rules of this file.
 pub(super) fn of<'a>(state: &State, command: &'a Command) -> Option<&'a Execution> {
@@ -90,29 +69,6 @@ pub(super) fn begin_attempt(txn: &Txn<'_>, command: &mut Command, agent: &Agent)
         execution.timeout_at = execution.limits.timeout_ms.map(|ms| txn.now().after(ms));
     }
     Ok(())
-}
-
-/// Stores the progress of a command, which implies its acknowledgement.
-pub(crate) fn progressed(txn: &mut Txn<'_>, op: &CommandProgressed) -> Applied {
-    let command = current_run(txn, &op.report)?;
-    let Some(command) = command.filter(|command| command.is_out() && command.custom().is_some()) else {
-        return Ok(Outcome::Stale);
-    };
-    let mut next = acknowledged(txn, &command, op.report.epoch);
-    let kind = if next.state.status() == command.state.status() {
-        EventKind::CommandProgress
-    } else {
-        EventKind::CommandStatus
-    };
-    set_progress(txn, &mut next, &op.progress);
-    txn.put(kind, next);
-    Ok(Outcome::Done)
-}
-
-pub(super) fn set_progress(txn: &Txn<'_>, command: &mut Command, progress: &Progress) {
-    if let Some(execution) = command.execution_mut() {
-        execution.attempt.progress = Some((progress.clone(), txn.now()));
-    }
 }
 
 /// Ends a command that is not handed out, and asks the agent to stop any other.
@@ -238,20 +194,13 @@ pub(super) fn allows_retry(command: &Command) -> bool {
     command.stop().is_none() && (!has_limit || has_attempts_left(command))
 }
 
-/// Releases the lease of a replica that has reported all commands that it has started.
-pub(crate) fn resign(txn: &mut Txn<'_>, op: &Resign) -> Applied {
-    txn.authorize(Permission::ActAsCluster)?;
-    let agent = txn.state().require_led_by(&op.agent, op.epoch)?;
-    let Some((_, token)) = agent.leader else {
-        return Err(Rejection::Superseded);
-    };
-    for command in custom_commands_out(txn.state(), &op.agent) {
+/// Takes back the commands of an agent whose leader has reported all that it has started.
+pub(crate) fn refund_unstarted(txn: &mut Txn<'_>, agent: &AgentId) {
+    for command in custom_commands_out(txn.state(), agent) {
         refund(txn, &command);
     }
-    leases::release(txn, &LeaseName::of_agent(&op.agent), token)
 }
 
-/// Undoes an attempt that has not started.
 fn refund(txn: &mut Txn<'_>, command: &Command) {
     // An agent acknowledges a command when it starts it.
     if command.execution().is_some_and(|one| one.attempt.is_acknowledged) {
