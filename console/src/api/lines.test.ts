@@ -29,6 +29,10 @@ test('events keep their id, and comments are ignored', async () => {
   ]);
 });
 
+test('an id without data is passed on', async () => {
+  expect(await all(serverEvents(chunks('id: 9.1\n\n:\n\n')))).toEqual([{ id: '9.1', type: 'message', data: '' }]);
+});
+
 test('silent stream fails', async () => {
   await expect(all(lines(new ReadableStream<Uint8Array>(), 10))).rejects.toThrow('no data');
 });

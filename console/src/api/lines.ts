@@ -3,6 +3,7 @@
 export interface ServerEvent {
   id: string;
   type: string;
+  /** Empty in a message that only advances the id, past events that the stream leaves out. */
   data: string;
 }
 
@@ -45,7 +46,7 @@ export async function* serverEvents(
       const field = colon < 0 ? line : line.slice(0, colon);
       const value = colon < 0 ? '' : line.slice(colon + 1).replace(/^ /, '');
       if (line === '') {
-        if (event.data) events.push(event);
+        if (event.data || event.id) events.push(event);
         event = { id: '', type: 'message', data: '' };
       } else if (field === 'id') {
         event.id = value;

@@ -109,8 +109,9 @@ async function follow(kinds: string, signal: AbortSignal, add: (events: Event[])
       setTimeout(() => signal.aborted || add([]), PAST_TIMEOUT_MS);
       for await (const batch of serverEvents(response.body!, SILENCE_MS)) {
         if (signal.aborted) return;
-        const changes = batch.filter((event) => event.type === 'message').map((event) => parseJson<Event>(event.data));
-        after = changes.at(-1)?.id ?? after;
+        const messages = batch.filter((event) => event.type === 'message');
+        const changes = messages.filter((event) => event.data).map((event) => parseJson<Event>(event.data));
+        after = messages.at(-1)?.id ?? after;
         if (changes.length > 0) add(changes);
       }
     } catch (error) {

@@ -53,7 +53,7 @@ const sources: Record<string, Source> = {
   token: { collection: tokens, paths: ['/tokens'], field: 'tokens', needed: false },
 };
 
-/** Id of the last event that was applied. Null if all records must be read. */
+/** Last id of the stream. Null if all records must be read. */
 let position: string | null = null;
 let stop = new AbortController();
 /** Ends the current request for events. */
@@ -121,7 +121,7 @@ async function stream(signal: AbortSignal): Promise<void> {
     for (const event of batch) {
       // This page read too slowly. The next request finds out that events are missing.
       if (event.type === 'gone') return;
-      apply(parseJson<Event>(event.data));
+      if (event.data) apply(parseJson<Event>(event.data));
       position = event.id;
     }
   }

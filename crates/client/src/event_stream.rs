@@ -1,8 +1,8 @@
 //! Event streams that survive the loss of a node.
 //!
 //! Invariant: after the first connection, no event is missed or repeated, whichever node continues the stream. Each
-//! reconnect sends the id of the last returned event. Before the first event, a stream of new events sends the
-//! revision at which it began, and a stream that begins with the current state starts again.
+//! reconnect sends the last id that it received, with an event or alone. Before the first one, a stream of new events
+//! sends the revision at which it began, and a stream that begins with the current state starts again.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -81,7 +81,6 @@ impl EventStream {
     async fn next(&mut self) -> Option<Result<Event, Error>> {
         loop {
             if let Some(event) = self.received.pop_front() {
-                self.last_id = Some(event.id.clone());
                 return Some(Ok(event));
             }
             if self.is_finished {
@@ -154,13 +153,18 @@ impl EventStream {
             body: "the stream contains an event that is too large".to_owned(),
         })?;
         for message in messages {
+            let Some(data) = message.data else {
+                self.last_id = message.id;
+                continue;
+            };
             if message.kind.as_deref() == Some("gone") {
-                return Err(Error::Problem(Box::new(Problem::new(Code::Gone, message.data))));
+                return Err(Error::Problem(Box::new(Problem::new(Code::Gone, data))));
             }
-            let event = serde_json::from_str(&message.data).map_err(|source| Error::InvalidResponse {
+            let event: Event = serde_json::from_str(&data).map_err(|source| Error::InvalidResponse {
                 server: server(),
                 source,
             })?;
+            self.last_id = Some(event.id.clone());
             self.received.push_back(event);
         }
         Ok(())

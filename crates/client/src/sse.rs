@@ -10,8 +10,8 @@ pub(crate) struct Message {
     pub(crate) id: Option<String>,
     /// Value of the field `event`.
     pub(crate) kind: Option<String>,
-    /// Values of the fields `data`, joined by line breaks.
-    pub(crate) data: String,
+    /// Values of the fields `data`, joined by line breaks. `None` in a message that only advances the id.
+    pub(crate) data: Option<String>,
 }
 
 /// Error for a message that exceeds [`MAX_MESSAGE`].
@@ -55,7 +55,8 @@ impl Parser {
         if line.is_empty() {
             let id = self.id.take();
             let kind = self.kind.take();
-            return self.data.take().map(|data| Message { id, kind, data });
+            let data = self.data.take();
+            return (id.is_some() || data.is_some()).then_some(Message { id, kind, data });
         }
         let (field, value) = line.split_once(':').unwrap_or((line, ""));
         let value = value.strip_prefix(' ').unwrap_or(value);
@@ -88,7 +89,7 @@ mod tests {
         let expected = [("5.0", "{\"a\":1}"), ("5.1", "x\ny")].map(|(id, data)| Message {
             id: Some(id.to_owned()),
             kind: (id == "5.1").then(|| "odd".to_owned()),
-            data: data.to_owned(),
+            data: Some(data.to_owned()),
         });
         for size in 1..STREAM.len() {
             let mut parser = Parser::default();

@@ -3,6 +3,9 @@
 //! An event id is a position in the log, so a client can resume a stream on any node with the last id it
 //! received. Events are pruned after some time. A client that resumes too late receives 410; one that reads too
 //! slowly receives a last event `gone`. Both must read the records again. Events are never skipped silently.
+//!
+//! A stream that leaves out events, because of its filter or its caller's rights, reports its position in a message
+//! with an id and no data. Otherwise the last id of its client would be pruned although the client missed nothing.
 
 pub mod audit_log;
 mod record;
@@ -30,6 +33,7 @@ use regent_state::{AnyRecord, EventId, Permission, State};
 use regent_types::{Code, LeaseName, Revision, json_text};
 use serde::Deserialize;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use utoipa::IntoParams;
 
 static STREAMS: StreamLimiter = StreamLimiter::new("event streams");
@@ -43,6 +47,10 @@ const ROOM_INTERVAL: Duration = Duration::from_millis(500);
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval of comments that keep proxies from closing an idle stream.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// Time after its last message at which a stream that has left out events reports its position.
+const POSITION_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of left-out events after which it does that at once. A small part of those that a node keeps.
+const MAX_UNREPORTED: usize = 1_000;
 /// Interval at which the caller's token is validated on an idle stream.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -73,6 +81,7 @@ pub(super) struct WatchEvents {
 ///
 /// Streams changes as server-sent events. Callers receive events only for records that they may read. To
 /// resume, send the last received id as `Last-Event-ID`; the response is 410 if later events were pruned.
+/// A message with an id and no data is no event: it advances that id past events that the stream leaves out.
 #[utoipa::path(get, path = "/api/v1/events", tag = "events", operation_id = "watchEvents",
     params(WatchEvents, ("Last-Event-ID" = Option<String>, Header, nullable = false, description = "Event id after which to resume; takes precedence over `after`")),
     responses((status = 200, description = "Server-sent events; each `data` field is an Event",
@@ -179,6 +188,8 @@ async fn stream_after(
         } else {
             position
         },
+        unreported: 0,
+        last_sent: Instant::now(),
         sender,
         _permit: permit,
     };
@@ -257,6 +268,9 @@ struct Watcher {
     position: EventId,
     /// Events up to this one may be missing, because the client asked for all that are still stored.
     gaps_until: EventId,
+    /// Number of events that were left out since the last id that the client got.
+    unreported: usize,
+    last_sent: Instant,
     sender: mpsc::Sender<(Vec<Event>, Option<Held<'static>>)>,
     _permit: Permit<'static>,
 }
@@ -265,6 +279,8 @@ struct Watcher {
 enum Batch {
     /// Events, and their bytes.
     Events(Vec<Event>, usize),
+    /// The client is due to get the position of the stream.
+    Position,
     /// There are no new events.
     Waiting,
     /// The next events were pruned because the client reads too slowly.
@@ -300,20 +316,29 @@ impl Watcher {
                 return; // the client can resume on another node
             }
             let position = self.position;
+            let unreported = self.unreported;
             match self.batch() {
+                Batch::Position => {
+                    room.send((vec![Event::default().id(self.position.to_string())], None));
+                    self.unreported = 0;
+                    self.last_sent = Instant::now();
+                }
                 Batch::Events(events, _) if events.is_empty() => {}
                 Batch::Events(events, bytes) => {
                     if let Ok(held) = allowance::unread(&self.caller.principal, bytes) {
                         room.send((events, held));
+                        self.last_sent = Instant::now();
                     } else {
                         drop(events);
                         self.position = position;
+                        self.unreported = unreported;
                         tokio::time::sleep(ROOM_INTERVAL).await;
                     }
                 }
                 Batch::Waiting => tokio::select! {
                     changed = applied.changed() => if changed.is_err() { return },
                     () = tokio::time::sleep(TOKEN_CHECK_INTERVAL) => if self.clients.is_cut_off() { return },
+                    () = tokio::time::sleep_until(self.last_sent + POSITION_INTERVAL), if self.unreported > 0 => {}
                     () = self.api.stopping().cancelled() => return,
                     () = self.sender.closed() => return,
                 },
@@ -345,6 +370,14 @@ impl Watcher {
         if is_pruned(view.state.events_floor(), self.position.max(self.gaps_until)) {
             return Batch::Pruned;
         }
+        // A client cannot resume within the archive, which `after=oldest` reads first.
+        if is_pruned(view.state.events_floor(), self.position) {
+            self.unreported = 0;
+        }
+        let is_due = self.unreported >= MAX_UNREPORTED || self.last_sent.elapsed() >= POSITION_INTERVAL;
+        if self.unreported > 0 && is_due {
+            return Batch::Position;
+        }
         let mut seen = false;
         let mut events = Vec::new();
         let mut bytes = 0;
@@ -360,6 +393,9 @@ impl Watcher {
                 }
                 bytes += data.len();
                 events.push(Event::default().id(shown.id).data(data));
+                self.unreported = 0;
+            } else {
+                self.unreported += 1;
             }
             if bytes >= BATCH_BYTES {
                 break;

@@ -48,9 +48,10 @@ async def subscribe(transport: Transport, target: str, after: str | None) -> Asy
                     *messages, rest = (rest + chunk).split(b"\n\n")
                     if len(rest) > MAX_EVENT_BYTES:
                         raise RegentError(f"an event has more than {MAX_EVENT_BYTES} bytes")
-                    for event in filter(None, map(_parse, messages)):
-                        after = event.id
-                        yield event
+                    for position, event in map(_parse, messages):
+                        after = position or after
+                        if event:
+                            yield event
             except RegentError as error:
                 if not is_retryable(error) and not isinstance(error, StreamError | Busy):
                     raise
@@ -73,12 +74,13 @@ async def subscribe(transport: Transport, target: str, after: str | None) -> Asy
             response.close()
 
 
-def _parse(message: bytes) -> Event | None:
+def _parse(message: bytes) -> tuple[str | None, Event | None]:
+    """Returns the id to resume after, and the event. An id without data passes events that the stream leaves out."""
     fields = [line.partition(b":") for line in message.split(b"\n")]
     data = b"\n".join(value for name, _, value in fields if name == b"data").decode().strip()
     if any(name == b"event" and value.strip() == b"gone" for name, _, value in fields):
         raise Gone({"code": "gone", "status": 410, "detail": data})
     if not data:
-        return None
+        return next((value.decode().strip() for name, _, value in fields if name == b"id"), None), None
     event = json.loads(data)
-    return Event(event["id"], event["kind"], event["subject"], event["time"], event.get("record"))
+    return event["id"], Event(event["id"], event["kind"], event["subject"], event["time"], event.get("record"))

@@ -445,6 +445,19 @@ async fn event_stream_continues_on_another_node() {
     assert_eq!(ids, ["4.0", "5.1", "5.2"]);
 }
 
+/// Regression: a stream with a filter resumed after its last event, which was long pruned, and ended with `gone`.
+#[tokio::test]
+async fn event_stream_resumes_after_an_id_without_data() {
+    let one = ScriptedNode::start([(200, "id: 50.0\n\nid: 90.2\n\n:\n\nid: 95.0\n".to_owned())]).await;
+    let two = ScriptedNode::start([problem(Code::Forbidden)]).await;
+    let got: Vec<_> = client(&[&one.url, &two.url])
+        .events(EventFilter::default())
+        .collect()
+        .await;
+    assert!(matches!(got[..], [Err(_)]), "{got:?}");
+    assert_eq!(two.requests()[0].last_event_id.as_deref(), Some("90.2"));
+}
+
 #[tokio::test]
 async fn event_stream_survives_a_failure_before_the_first_event() {
     let event = json!({ "id": "42.0", "revision": 42, "time": "2026-01-01T00:00:00Z", "kind": "session.running",

@@ -39,6 +39,20 @@ impl Watch {
     pub(crate) async fn next(&mut self) -> (String, Value) {
         let reading = async {
             loop {
+                if let (id, Some(data)) = self.next_message().await {
+                    return (id, data);
+                }
+            }
+        };
+        tokio::time::timeout(WAIT_TIMEOUT, reading)
+            .await
+            .expect("no event was received")
+    }
+
+    /// Returns the next id, with its data if there is any.
+    async fn next_message(&mut self) -> (String, Option<Value>) {
+        let reading = async {
+            loop {
                 while let Some((frame, rest)) = self.text.split_once("\n\n") {
                     let (frame, rest) = (frame.to_owned(), rest.to_owned());
                     self.text = rest;
@@ -48,11 +62,9 @@ impl Watch {
                             .find_map(|line| line.strip_prefix(name))
                             .map(str::trim)
                     };
-                    if let Some(data) = line("data:") {
-                        return (
-                            line("id:").unwrap().to_owned(),
-                            serde_json::from_str(data).unwrap(),
-                        );
+                    if let Some(id) = line("id:") {
+                        let data = line("data:").map(|data| serde_json::from_str(data).unwrap());
+                        return (id.to_owned(), data);
                     }
                 }
                 let chunk = self.stream.next().await.expect("the stream ended").unwrap();
@@ -61,7 +73,7 @@ impl Watch {
         };
         tokio::time::timeout(WAIT_TIMEOUT, reading)
             .await
-            .expect("no event was received")
+            .expect("no id was received")
     }
 }
 
@@ -104,6 +116,37 @@ async fn event_stream_resumes_after_the_last_id() {
         .request(Method::GET, "/api/v1/events?after=0.0")
         .header("last-event-id", first_id);
     assert_eq!(Watch::open(resumed).await.next().await, (second_id, second));
+}
+
+/// Regression: the last id of such a stream passed the retention, so its client could not resume.
+#[tokio::test]
+async fn stream_reports_its_position_after_left_out_events() {
+    let node = Node::start().await;
+    node.until("cluster", "the node is in the member table", |cluster| {
+        cluster["members"][0]["since"].is_string()
+    })
+    .await;
+    let alice = node.user("alice", "user").await;
+    let mut all = Watch::open(node.request(Method::GET, "/api/v1/events")).await;
+    let narrow = [
+        Watch::open(node.request(Method::GET, "/api/v1/events?kinds=template")).await,
+        Watch::open(node.request(Method::GET, "/api/v1/leases/quiet/watch")).await,
+        Watch::open(alice.request(Method::GET, "/api/v1/events")).await,
+    ];
+    register(&node, "one").await;
+    let (left_out, event) = all.next().await;
+    assert_eq!(event["subject"], "one");
+    for mut watch in narrow {
+        let mut message = watch.next_message().await;
+        if message
+            .1
+            .as_ref()
+            .is_some_and(|event| event["kind"] == "lease.state")
+        {
+            message = watch.next_message().await;
+        }
+        assert_eq!(message, (left_out.clone(), None));
+    }
 }
 
 /// An event contained the current number of the agent's sessions, which differed between nodes.
