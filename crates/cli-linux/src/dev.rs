@@ -168,7 +168,7 @@ pub(crate) async fn run(args: DevArgs) -> anyhow::Result<ExitCode> {
             if let Some(kept) =
                 temporary.take_if(|_| homes::have_content(homes.as_deref(), &file, &folder, args.runtime))
             {
-                output::note(&homes::how_to_resume(&kept.keep()));
+                output::note_lines(&homes::how_to_resume(&kept.keep()));
             }
             printed?;
             #[cfg(feature = "docker")]

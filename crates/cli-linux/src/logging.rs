@@ -74,7 +74,7 @@ pub(crate) fn stop(error: Option<&anyhow::Error>) {
 /// Logs a panic, or prints it on stderr if logging is not started.
 pub(crate) fn report_panic(panic: &PanicHookInfo<'_>) {
     if QUEUE.lock().is_none() {
-        output::note(&panic.to_string());
+        output::note_lines(&panic.to_string());
         return;
     }
     let backtrace = Backtrace::capture();

@@ -8,7 +8,7 @@ use regent_cli::output;
 const STACK_BYTES: usize = 8 << 20;
 
 fn main() -> std::io::Result<ExitCode> {
-    regent_panics::exit_on_panic(|panic| output::note(&panic.to_string()), |_| {});
+    regent_panics::exit_on_panic(|panic| output::note_lines(&panic.to_string()), |_| {});
     let thread = std::thread::Builder::new()
         .stack_size(STACK_BYTES)
         .spawn(|| regent_cli::main(regent_cli::tree, |_, _| None))?;

@@ -1,6 +1,7 @@
 //! Prints the output of commands as tables, JSON or YAML. All writes to stdout go through this file.
 //!
-//! Invariants: a failed write is reported as an error, and control characters in records never reach the terminal.
+//! Invariants: a failed write is reported as an error, and text from records is inert. It cannot control the terminal,
+//! start a line of its own, or change the direction of the text around it.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -87,28 +88,45 @@ fn shell_word(text: &str) -> String {
     format!("'{}'", parts.join(r"'\\'"))
 }
 
-/// Prints a message on stderr.
+/// Prints a message on stderr, as one line.
 pub fn note(text: &str) {
-    message(text);
+    note_lines(&printable(text));
+}
+
+/// Prints a message of several lines on stderr. All but the first are indented, so none looks like another message.
+pub fn note_lines(text: &str) {
+    // One write, because other processes may share stderr, such as the program of `lease hold`.
+    // There is no other place to report a failed write.
+    let _ = io::stderr().write_all(message(text).as_bytes());
 }
 
 /// Prints an error with its causes on stderr.
 pub fn error(error: &anyhow::Error) {
-    message(&format!("{error:#}"));
+    note_lines(&with_causes(error));
     let problem = error
         .downcast_ref::<regent_client::Error>()
         .and_then(regent_client::Error::problem);
     if let Some(next) = problem.and_then(regent_types::Problem::next_action) {
-        message(&next.with_command());
+        note(&next.with_command());
     }
 }
 
-fn message(text: &str) {
+/// Joins an error and its causes. Errors of the client quote records, so they lose their line breaks.
+fn with_causes(error: &anyhow::Error) -> String {
+    let causes = error.chain().map(|cause| {
+        let text = cause.to_string();
+        if cause.is::<regent_client::Error>() {
+            printable(&text).into_owned()
+        } else {
+            text
+        }
+    });
+    causes.collect::<Vec<_>>().join(": ")
+}
+
+fn message(text: &str) -> String {
     let lines: Vec<_> = text.split('\n').map(printable).collect();
-    // One write, because other processes may share stderr, such as the program of `lease hold`.
-    let message = format!("regent: {}\n", lines.join("\n"));
-    // There is no other place to report a failed write.
-    let _ = io::stderr().write_all(message.as_bytes());
+    format!("regent: {}\n", lines.join("\n  "))
 }
 
 /// Removes colours and overwritten text from the output of a program. Other control characters are escaped when it is printed.
@@ -132,7 +150,7 @@ pub(crate) fn plain(output: &str) -> String {
 
 /// Escapes control characters, and replaces line breaks and tabs with spaces. Records contain text from users and agents,
 /// which could otherwise control the terminal.
-fn printable(text: &str) -> Cow<'_, str> {
+pub fn printable(text: &str) -> Cow<'_, str> {
     escaped(text, |character, escaped| match character {
         '\n' | '\r' | '\t' => escaped.push(' '),
         _ => escaped.extend(character.escape_default()),
@@ -152,18 +170,24 @@ fn json_text(mut json: String) -> String {
 }
 
 fn escaped(text: &str, escape: impl Fn(char, &mut String)) -> Cow<'_, str> {
-    if !text.contains(char::is_control) {
+    if !text.contains(is_control) {
         return Cow::Borrowed(text);
     }
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        if character.is_control() {
+        if is_control(character) {
             escape(character, &mut escaped);
         } else {
             escaped.push(character);
         }
     }
     Cow::Owned(escaped)
+}
+
+/// Returns true for control characters, and for those of Unicode that separate lines or set the direction of text.
+fn is_control(character: char) -> bool {
+    character.is_control()
+        || matches!(character, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Prints records as a table with one row each, as their first column, or as an array.
@@ -239,7 +263,7 @@ pub(crate) fn item(format: Format, record: &impl Serialize) -> anyhow::Result<()
 
 fn yaml_text(record: &impl Serialize) -> anyhow::Result<String> {
     let yaml = serde_saphyr::to_string(record)?;
-    if yaml.contains(|character: char| character.is_control() && character != '\n') {
+    if yaml.contains(|character: char| is_control(character) && character != '\n') {
         // JSON is valid YAML, and can escape all of them.
         return Ok(json_text(serde_json::to_string_pretty(record)?));
     }
@@ -326,6 +350,29 @@ mod tests {
                 .unwrap();
             assert_eq!(String::from_utf8_lossy(&output.stdout), value);
         }
+    }
+
+    /// A handler's error could print a line that looked like a message of this program.
+    #[test]
+    fn text_in_an_error_starts_no_line_of_its_own() {
+        let remote = regent_client::Error::Program("no\nregent: done".to_owned());
+        let error = anyhow::Error::new(remote).context("first\nsecond");
+        assert_eq!(
+            message(&with_causes(&error)),
+            "regent: first\n  second: no regent: done\n"
+        );
+    }
+
+    /// U+202E reversed the rest of a row.
+    #[test]
+    fn direction_marks_and_line_separators_are_escaped() {
+        let text = "ä\u{202e}b\u{2067}\u{2028}ש";
+        assert_eq!(printable(text), r"ä\u{202e}b\u{2067}\u{2028}ש");
+        let json = json_text(serde_json::to_string(text).unwrap());
+        assert_eq!(json, "\"ä\\u202eb\\u2067\\u2028ש\"\n");
+        let yaml = yaml_text(&[text]).unwrap();
+        assert!(!yaml.contains('\u{202e}'), "{yaml}");
+        assert_eq!(serde_saphyr::from_str::<[String; 1]>(&yaml).unwrap(), [text]);
     }
 
     /// Text from users could change the screen or add rows to a table.

@@ -151,7 +151,7 @@ impl Children {
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
             while let Some(ended) = self.next_ended() {
-                crate::output::note(&format!(
+                crate::output::note_lines(&format!(
                     "{ended}\nto start it again, run its command from {}/dev.json",
                     folder.display()
                 ));

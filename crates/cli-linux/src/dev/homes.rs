@@ -67,7 +67,7 @@ pub(super) fn how_to_resume(data: &Path) -> String {
     let words = std::env::args_os().chain(["--data".into(), data.into()]);
     let words: Vec<_> = words.map(|word| for_shell(&word.to_string_lossy())).collect();
     format!(
-        "kept {} for its persistent homes, until you or the machine's cleanup of temporary files delete it. To resume:\n  {}",
+        "kept {} for its persistent homes, until you or the machine's cleanup of temporary files delete it. To resume:\n{}",
         data.display(),
         words.join(" ")
     )

@@ -203,7 +203,7 @@ impl Holder {
             LeadershipStatus::Lapsed => Ok(()),
             LeadershipStatus::Lost(loss) => {
                 self.lease_lost = true;
-                output::error(&anyhow::anyhow!("lost the lease: {loss}; stopping the program"));
+                output::note(&format!("lost the lease: {loss}; stopping the program"));
                 self.send(WatchdogCommand::LeaseLost).await
             }
         }

@@ -302,8 +302,8 @@ async fn start(layout: &Layout) -> anyhow::Result<()> {
     if layout.agent_file().exists() {
         systemd::enable(Unit::Agent)?;
     }
-    output::note(&format!(
-        "warning: the node runs, but reaches no majority of the others. If they have moved too, run on each:\n    \
+    output::note_lines(&format!(
+        "warning: the node runs, but reaches no majority of the others. If they have moved too, run on each:\n  \
          sudo regent join {} --address ADDRESS --not-a-copy",
         addresses.advertise_http.trim_start_matches("https://")
     ));

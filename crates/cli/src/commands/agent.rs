@@ -340,13 +340,13 @@ pub fn note_gaps(agent: &Agent) {
             .collect();
         let advice = if agent.platform == "process" {
             format!(
-                "For the shipped ones, run there:\n    sudo regent template install {}",
+                "For the shipped ones, run there:\n  sudo regent template install {}",
                 names.join(" ")
             )
         } else {
             "Build their images there".to_owned()
         };
-        output::note(&format!(
+        output::note_lines(&format!(
             "other machines can run the templates {}, but {id} cannot. {advice}",
             names.join(", ")
         ));

@@ -250,7 +250,7 @@ async fn finish(client: &Client, mut home: Home, is_done: impl Fn(&Home) -> bool
     let mut shown_at = Instant::now();
     while !is_done(&home) {
         if let Some(error) = home.saves.save_error {
-            anyhow::bail!(error);
+            anyhow::bail!("{}", output::printable(&error));
         }
         let Some(step) = home.saves.transfer.take() else {
             break;

@@ -212,9 +212,9 @@ async fn test(
     } else {
         output::document(format, &result)?;
     }
-    result
-        .refusal
-        .map_or(Ok(()), |reason| anyhow::bail!("the sign-in would fail: {reason}"))
+    result.refusal.map_or(Ok(()), |reason| {
+        anyhow::bail!("the sign-in would fail: {}", output::printable(&reason))
+    })
 }
 
 /// Returns the name, and the settings for the node to judge. Rejects the output of `get` if applying it would remove a secret.

@@ -145,7 +145,7 @@ async fn wait(
         if let Some(text) = &session.last_output
             && session.last_output != last_output
         {
-            output::note(&format!("last output of the session:\n{}", output::plain(text)));
+            output::note_lines(&format!("last output of the session:\n{}", output::plain(text)));
             last_output = Some(text.clone());
         }
     };
@@ -181,7 +181,7 @@ async fn wait(
         anyhow::bail!(
             "session {name} is {}{colon}{}",
             session.state.as_str(),
-            session.reason
+            output::printable(&session.reason)
         );
     }
     if matches!(action, Action::Restart(_) | Action::Wake) {

@@ -53,8 +53,8 @@ pub(super) async fn run(client: &Client, args: AddArgs, format: Format) -> anyho
             (MachineRole::Agent, _) => "one machine with only an agent".to_owned(),
         };
         let replace = args.replace.map_or_default(|dead| format!(" --replace {dead}"));
-        output::note(&format!(
-            "the token below admits {machines} within {lifetime}. Run there:\n  sudo regent join TOKEN{replace}"
+        output::note_lines(&format!(
+            "the token below admits {machines} within {lifetime}. Run there:\nsudo regent join TOKEN{replace}"
         ));
     } else {
         explain_manual_join(cluster, lifetime);
@@ -93,7 +93,7 @@ fn explain_manual_join(cluster: Cluster, lifetime: HumanDuration) {
     } else {
         ("", "")
     };
-    output::note(&format!(
+    output::note_lines(&format!(
         "the token below admits one node within {lifetime}. Copy the token to the new machine as file `join`{files}, and \
          run there:\n  \
          regent server --node-id N --data DIR --http IP:PORT --peer IP:PORT{tls} --join {} --join-token-file join\n\

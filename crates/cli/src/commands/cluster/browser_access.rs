@@ -152,7 +152,8 @@ async fn wait_for_certificate(client: &Client, deadline: Instant) -> anyhow::Res
     while access.is_renewing {
         if let Some(error) = access.error {
             anyhow::bail!(
-                "the order has failed. The cluster retries it later, or at once if you repeat this command: {error}"
+                "the order has failed. The cluster retries it later, or at once if you repeat this command: {}",
+                output::printable(&error)
             );
         }
         anyhow::ensure!(

@@ -56,7 +56,7 @@ pub(super) async fn rotate(client: &Client, format: Format) -> anyhow::Result<()
     finished.context("a node has not stored the new keys yet; see `regent cluster status`")??;
     follow_ca_rotation(client).await;
 
-    output::note(
+    output::note_lines(
         "all nodes have the new keys. Agents and stored logins update their CA files; give other clients the output of `regent \
          cluster ca`.\nRegent cannot replace the secrets of identity providers, templates, buckets and DNS hooks.",
     );
