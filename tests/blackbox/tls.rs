@@ -51,12 +51,18 @@ async fn nodes_agents_and_clients_trust_the_ca_of_their_cluster() {
     let other_cluster = Cluster::new(4);
     let other_ca = other_cluster.file("node-1/ca.pem");
     // Clients with the CA of another cluster, or with the system's CAs only, reject the nodes.
-    for env in [&[("REGENT_CA_FILE", other_ca.to_str().unwrap())][..], &[]] {
+    for (env, cause) in [
+        (
+            &[("REGENT_CA_FILE", other_ca.to_str().unwrap())][..],
+            "is not signed by this cluster's CA",
+        ),
+        (&[], "no CA file is set"),
+    ] {
         let refused = cluster.cli(&["session", "list"], env);
         assert_eq!(refused.status.code(), Some(1), "{refused:?}");
         let error = text(&refused.stderr);
         assert!(
-            error.contains("is not signed by this cluster's CA; set the trusted CA with --ca-file"),
+            error.contains(cause) && error.contains("; set the trusted CA with --ca-file"),
             "{error}"
         );
     }

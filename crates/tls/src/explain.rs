@@ -3,6 +3,7 @@
 use rustls::{AlertDescription, CertificateError, Error, InvalidMessage};
 
 use crate::NotANodeCertificate;
+use crate::system_roots::NoCaFile;
 
 /// Returns an explanation if TLS caused the error.
 pub fn explain(error: &std::io::Error) -> Option<String> {
@@ -19,6 +20,7 @@ pub fn explain(error: &std::io::Error) -> Option<String> {
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
                 "the remote certificate is not signed by this cluster's CA".to_owned()
             }
+            CertificateError::Other(other) if other.0.is::<NoCaFile>() => NoCaFile.to_string(),
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
                 "the remote certificate has expired; replace it".to_owned()
             }
@@ -49,12 +51,13 @@ pub fn explain(error: &std::io::Error) -> Option<String> {
 
 /// Returns whether the remote certificate was rejected because no trusted CA signed it.
 pub fn is_unknown_ca(error: &std::io::Error) -> bool {
-    matches!(
-        innermost(error).and_then(|error| error.downcast_ref::<Error>()),
-        Some(Error::InvalidCertificate(
-            CertificateError::UnknownIssuer | CertificateError::BadSignature
-        ))
-    )
+    match innermost(error).and_then(|error| error.downcast_ref::<Error>()) {
+        Some(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) => {
+            true
+        }
+        Some(Error::InvalidCertificate(CertificateError::Other(other))) => other.0.is::<NoCaFile>(),
+        _ => false,
+    }
 }
 
 /// Returns the cause of an I/O error. Libraries wrap I/O errors in further I/O errors.

@@ -28,6 +28,7 @@ mod names;
 #[cfg_attr(windows, path = "permissions/windows.rs")]
 mod permissions;
 mod program;
+mod system_roots;
 mod trust;
 
 use std::sync::Arc;

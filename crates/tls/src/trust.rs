@@ -3,10 +3,12 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{Resumption, WantsClientCert};
 use rustls::{ClientConfig, ConfigBuilder, RootCertStore, WantsVerifier};
 
 use crate::ca_file::CaFile;
+use crate::system_roots::SystemRoots;
 use crate::{Error, files, provider};
 
 /// TLS settings of a client or an agent. Files are read when the client is created, and the CA again for each connection.
@@ -30,10 +32,10 @@ pub struct ClientCertificate {
 impl Trust {
     /// Returns the TLS configuration for connections to nodes.
     pub fn client_config(&self) -> Result<Arc<ClientConfig>, Error> {
-        let Some(ca) = &self.ca else {
-            return self.with_roots(machine_roots()?);
+        let verifier: Arc<dyn ServerCertVerifier> = match &self.ca {
+            Some(ca) => Arc::new(CaFile::open(ca)?),
+            None => Arc::new(SystemRoots::load()?),
         };
-        let verifier = Arc::new(CaFile::open(ca)?);
         self.finish(builder().dangerous().with_custom_certificate_verifier(verifier))
     }
 
@@ -77,15 +79,4 @@ fn builder() -> ConfigBuilder<ClientConfig, WantsVerifier> {
     ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
         .expect("the provider supports the default protocol versions")
-}
-
-fn machine_roots() -> Result<RootCertStore, Error> {
-    let mut roots = RootCertStore::empty();
-    // Skips certificates that cannot be parsed.
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    if roots.is_empty() {
-        Err(Error::NoRoots)
-    } else {
-        Ok(roots)
-    }
 }
