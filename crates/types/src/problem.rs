@@ -191,7 +191,7 @@ impl Code {
             Self::LogNotFound => "No log",
             Self::FileNotFound => "No such file",
             Self::MethodNotAllowed => "Method not allowed",
-            Self::WrongState => "Wrong state",
+            Self::WrongState => "Not possible now",
             Self::AlreadyExists => "Already exists",
             Self::SessionExists => "Session exists",
             Self::HomeInUse => "Home in use",
