@@ -110,12 +110,18 @@ impl Action {
             start_id: target.start_id,
             token: command.token,
         };
-        let kind = ActionKind::from_name(&command.action).ok_or_else(|| {
-            format!(
-                "unknown action {:?}; this agent may need an upgrade",
-                command.action
-            )
-        })?;
+        let action = &command.action;
+        let Some(kind) = ActionKind::from_name(action) else {
+            // Only custom actions have a sender.
+            return Err(if command.sender.is_some() {
+                format!(
+                    "agent {agent} runs sessions, and has no custom actions; send {action:?} to an agent of your own, or run a \
+                     program in a session with `regent session exec`"
+                )
+            } else {
+                format!("unknown action {action:?}; this agent may need an upgrade")
+            });
+        };
         match kind {
             ActionKind::Start => {
                 StartSpec::of(agent, read(command)?, command.token).map(|spec| Self::Start(Box::new(spec)))
@@ -213,6 +219,19 @@ mod tests {
 
     fn agent() -> AgentId {
         AgentId::new("dev").unwrap()
+    }
+
+    /// The error advised an upgrade, which adds no custom action.
+    #[test]
+    fn custom_action_is_refused_with_its_cause() {
+        let mut deploy = command("deploy", &Value::Null);
+        assert!(Action::parse(&agent(), &deploy).unwrap_err().contains("upgrade"));
+        deploy.sender = "alice".parse().ok();
+        let error = Action::parse(&agent(), &deploy).unwrap_err();
+        assert!(
+            error.starts_with("agent dev runs sessions, and has no custom actions"),
+            "{error}"
+        );
     }
 
     #[test]
