@@ -98,6 +98,13 @@ pub fn bearer_token(headers: &HeaderMap) -> Result<String> {
                 .ok_or_else(missing)?,
         },
     };
+    if regent_tls::JoinToken::has_prefix(given) {
+        return Err(ApiError::new(
+            Code::Unauthenticated,
+            "this is a join token, which only adds a machine with `regent join`; use an API token from `regent token create`, or \
+             an agent's from `regent agent token`",
+        ));
+    }
     if given.is_empty() || given.len() > MAX_TOKEN_BYTES {
         return Err(missing());
     }
@@ -123,6 +130,22 @@ mod tests {
         let mut headers = HeaderMap::new();
         headers.insert(name, HeaderValue::from_str(value).unwrap());
         bearer_token(&headers)
+    }
+
+    /// It was called unknown, expired or revoked, or missing if it was long.
+    #[test]
+    fn join_token_is_named_in_its_refusal() {
+        for length in [100, MAX_TOKEN_BYTES] {
+            let refusal = with(
+                "authorization",
+                &format!("Bearer regent-join-{}", "a".repeat(length)),
+            )
+            .unwrap_err();
+            assert!(
+                format!("{refusal:?}").contains("this is a join token"),
+                "{refusal:?}"
+            );
+        }
     }
 
     #[test]
