@@ -36,21 +36,41 @@ pub(super) fn print(format: Format, event: &Event) -> anyhow::Result<()> {
     match format {
         Format::Json | Format::Yaml => output::item(format, event),
         Format::Name => Ok(output::line(&event.subject)?),
-        Format::Table => {
-            let state = ["state", "status"]
-                .iter()
-                .find_map(|key| event.record.get(key)?.as_str());
-            let reason = event.reason.as_deref().map(|why| format!(": {why}"));
-            Ok(output::line(format!(
-                "{}  {:<14} {:<22} {}  {}  by {}{}",
-                event.time,
-                event.id,
-                event.kind,
-                event.subject,
-                state.unwrap_or_default(),
-                event.by,
-                reason.unwrap_or_default()
-            ))?)
-        }
+        Format::Table => Ok(output::line(line(event))?),
+    }
+}
+
+fn line(event: &Event) -> String {
+    let field = |key: &str| event.record.get(key)?.as_str();
+    // The id of a command says nothing about it.
+    let purpose = match (field("action"), field("agentId")) {
+        (Some(action), Some(agent)) => format!(" ({action} on {agent})"),
+        _ => String::new(),
+    };
+    format!(
+        "{}  {:<14} {:<22} {}{purpose}  {}  by {}{}",
+        event.time,
+        event.id,
+        event.kind,
+        event.subject,
+        field("state").or(field("status")).unwrap_or_default(),
+        event.by,
+        event.reason.as_deref().map_or_default(|why| format!(": {why}"))
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn line_of_a_command_names_its_action_and_agent() {
+        let event = serde_json::json!({ "id": "7.0", "revision": 7, "time": "2026-01-01T00:00:00Z", "kind": "command.failed",
+            "subject": "cmd-7", "by": "agent:web", "record": { "action": "deploy", "agentId": "web", "status": "failed" } });
+        let line = line(&serde_json::from_value(event).unwrap());
+        assert!(
+            line.ends_with("cmd-7 (deploy on web)  failed  by agent:web"),
+            "{line}"
+        );
     }
 }
