@@ -117,6 +117,8 @@ function factsOf(agent: Agent, polled: Agent | undefined): Parameters<typeof Fac
     ],
     ['GPUs reserved', capacity.gpu && <Usage label="GPUs reserved" used={used.gpu} total={capacity.gpu} />],
     ['Disk', <Disk free={polled?.diskFree} total={polled?.diskTotal} />],
+    ['Running command', polled?.queue?.running],
+    ['Waiting commands', polled?.queue?.waiting || null],
     ['Platform', agent.platform],
     ['Version', versionOf(agent)],
     ['Isolation', agent.isolation === 'none' ? 'none: sessions can read the files of other users' : agent.isolation],

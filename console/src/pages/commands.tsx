@@ -69,7 +69,7 @@ export function Commands() {
         records={shown}
         columns={COLUMNS}
         keyOf={(command) => command.commandId}
-        note={(command) => command.error}
+        note={(command) => command.error ?? (IN_FLIGHT.includes(command.status) ? command.progress?.message : null)}
         order={{ column: 5, descending: true }}
         empty={
           commands.complete.value
@@ -84,7 +84,9 @@ export function Commands() {
 function CommandButton({ command }: { command: Command }) {
   const act = (action: string) => attempt(() => send('POST', `/commands/${command.commandId}/${action}`));
   const name = `${command.action} of ${command.sessionId ?? command.agentId}`;
-  if (command.status === 'pending' || command.status === 'sent') {
+  // Only custom actions have a sender, and their handlers can be asked to stop.
+  if (IN_FLIGHT.includes(command.status) && (command.status !== 'acknowledged' || command.sender)) {
+    if (command.stopRequested) return <>Stop requested</>;
     return (
       <button type="button" onClick={() => act('cancel')} aria-label={`Cancel ${name}`}>
         Cancel

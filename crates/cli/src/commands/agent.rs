@@ -6,7 +6,7 @@ use clap::Subcommand;
 use regent_client::{Client, SessionFilter};
 use regent_types::Code;
 use regent_types::agent::{
-    Agent, AgentStatus, Capacity, DrainAgent, RegisterAgent, SchedulingState, Senders,
+    Agent, AgentStatus, Capacity, CommandQueue, DrainAgent, RegisterAgent, SchedulingState, Senders,
 };
 use regent_types::duration::HumanDuration;
 use regent_types::session::{Session, SessionState};
@@ -69,12 +69,12 @@ pub(crate) enum Command {
         #[arg(long = "sender", value_name = "NAME", value_parser = sender)]
         senders: Vec<Senders>,
     },
-    /// Stop placing new sessions on an agent. Running sessions continue.
+    /// Give an agent no new sessions, and hold its custom commands. Running sessions and commands continue.
     Cordon {
         /// ID of the agent.
         id: AgentId,
     },
-    /// Allow new sessions on an agent again.
+    /// Allow new sessions and custom commands on an agent again.
     Uncordon {
         /// ID of the agent.
         id: AgentId,
@@ -84,6 +84,7 @@ pub(crate) enum Command {
     /// Sessions with `--on-host-lost replace` move one after another, as other agents have room. If the cluster has a store,
     /// they take their files along, and homes without a session move, too. Hibernated sessions are stopped, and stay asleep.
     /// Other sessions stay until `--deadline`. That is refused if the other agents lack the programs or folders of a session.
+    /// A running custom command ends by itself, also after the deadline; the waiting ones stay in the queue.
     Drain {
         /// ID of the agent.
         id: AgentId,
@@ -142,7 +143,7 @@ fn sender(text: &str) -> Result<Senders, String> {
     Ok(senders)
 }
 
-const COLUMNS: [&str; 12] = [
+const COLUMNS: [&str; 13] = [
     "ID",
     "PLATFORM",
     "REGION",
@@ -155,6 +156,7 @@ const COLUMNS: [&str; 12] = [
     "LAST HEARTBEAT",
     "GPUS",
     "FOLDERS",
+    "COMMANDS",
 ];
 
 fn row(a: &Agent) -> Vec<String> {
@@ -184,7 +186,15 @@ fn row(a: &Agent) -> Vec<String> {
         or_dash(a.last_heartbeat.map(output::age).as_ref()),
         output::used_of(&a.allocated.gpu, a.capacity.gpu.as_ref()),
         a.folders.join(","),
+        a.queue.as_ref().map_or_default(queue),
     ]
+}
+
+/// Returns the running custom command and the number of waiting ones, or nothing if there are none.
+fn queue(queue: &CommandQueue) -> String {
+    let running = queue.running.as_ref().map(|id| format!("{id} running"));
+    let waiting = (queue.waiting > 0).then(|| format!("{} waiting", queue.waiting));
+    running.into_iter().chain(waiting).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the name of the leading replica, or a dash for an agent without replicas.
