@@ -3,24 +3,12 @@
 //! Also keeps its CA file current. After a rotation, each node closes its connections, so the agent gets another announcement.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
-use regent_client::{Backoff, Client, Error};
+use regent_client::{Announcement, Client, Error, MemberLearner};
 use regent_linux::files;
 use regent_runtime::run_blocking;
-use regent_types::ClusterId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::timeout;
-
-/// Time that a new member has to answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bounds of the delay before a member that has not answered is asked again.
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_mins(1);
-
-/// The cluster of the agent's connection, and the addresses of its members.
-pub(crate) type Announcement = Option<(ClusterId, Vec<String>)>;
 
 #[derive(Serialize, Deserialize)]
 struct MembersFile {
@@ -44,35 +32,18 @@ pub(crate) async fn follow(client: &Client, file: PathBuf) -> watch::Sender<Anno
     sender
 }
 
-async fn learn(
-    client: Client,
-    given: Vec<String>,
-    file: PathBuf,
-    mut announced: watch::Receiver<Announcement>,
-) {
-    let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-    let mut delay = Duration::MAX;
-    loop {
-        match timeout(delay, announced.changed()).await {
-            Ok(Ok(())) => backoff.reset(),
-            Ok(Err(_)) => return,
-            Err(_) => {}
+async fn learn(client: Client, given: Vec<String>, file: PathBuf, announced: watch::Receiver<Announcement>) {
+    let mut learner = MemberLearner::new(client.clone(), announced);
+    let mut before = client.learned_members();
+    while learner.learn_next().await {
+        if !follow_ca_rotation(&client).await {
+            learner.repeat();
         }
-        let Some((cluster, urls)) = announced.borrow_and_update().clone() else {
-            continue;
-        };
-        let before = client.learned_members();
-        let is_complete = client.learn_members(&cluster, &urls, ANSWER_TIMEOUT).await;
-        let has_checked_ca = follow_ca_rotation(&client).await;
-        delay = if is_complete && has_checked_ca {
-            Duration::MAX
-        } else {
-            backoff.next_delay()
-        };
 
         let learned = client.learned_members();
         if learned != before {
             tracing::info!(?learned, "learned the members of the cluster");
+            before.clone_from(&learned);
             let file = file.clone();
             let content = MembersFile {
                 given: given.clone(),

@@ -45,7 +45,7 @@ use crate::options::Options;
 use crate::self_check::Checked;
 use crate::software::SoftwareCheck;
 use crate::streams::SessionStreams;
-use crate::{machine_shutdown, members, shutdown};
+use crate::{machine_shutdown, shutdown};
 
 /// Upper bound of the first reconnect delay.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -122,7 +122,7 @@ struct AgentService {
     shutdown_deadline: Option<Instant>,
     /// URL of the node that the agent is connected to, or tries next.
     server: String,
-    members: watch::Sender<members::Announcement>,
+    members: watch::Sender<regent_client::Announcement>,
     registered: bool,
     /// Cluster id that the runtime uses to find its sessions, once it is known.
     cluster: Option<ClusterId>,

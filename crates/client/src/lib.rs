@@ -111,6 +111,7 @@ pub use events::EventFilter;
 pub use homes::{Export, SavePart};
 pub use leases::{Leader, LeaseState};
 pub use logs::LogOptions;
+pub use members::{Announcement, MemberLearner};
 pub use page::Page;
 pub use program::{Output, ProgramEvent, ProgramInput, ProgramOutput};
 pub use providers::DevicePoll;

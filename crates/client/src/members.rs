@@ -6,8 +6,10 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use regent_dial::Backoff;
 use regent_types::ClusterId;
 use reqwest::Url;
+use tokio::sync::watch;
 
 use crate::Client;
 use crate::client::display_name;
@@ -15,6 +17,63 @@ use crate::connect::parse_server;
 
 /// More members than a cluster can have.
 const MAX_MEMBERS: usize = 16;
+/// Time that an announced member has to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Bounds of the delay before a member that has not answered is asked again.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_mins(1);
+
+/// The cluster of an agent's connection, and the addresses of its members.
+pub type Announcement = Option<(ClusterId, Vec<String>)>;
+
+/// Teaches a client the members that the nodes announce to an agent.
+#[derive(Debug)]
+pub struct MemberLearner {
+    client: Client,
+    announced: watch::Receiver<Announcement>,
+    backoff: Backoff,
+    /// Whether the last announcement needs another attempt.
+    must_repeat: bool,
+}
+
+impl MemberLearner {
+    /// Creates a learner for a client and all its clones.
+    pub fn new(client: Client, announced: watch::Receiver<Announcement>) -> Self {
+        Self {
+            client,
+            announced,
+            backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
+            must_repeat: false,
+        }
+    }
+
+    /// Waits for an announcement, or for the next attempt at the last one, and [learns](Client::learn_members) its members. Returns
+    /// false once the sender of the announcements is dropped.
+    pub async fn learn_next(&mut self) -> bool {
+        loop {
+            let delay = if self.must_repeat {
+                self.backoff.next_delay()
+            } else {
+                Duration::MAX
+            };
+            match tokio::time::timeout(delay, self.announced.changed()).await {
+                Ok(Ok(())) => self.backoff.reset(),
+                Ok(Err(_)) => return false,
+                Err(_) => {}
+            }
+            let announcement = self.announced.borrow_and_update().clone();
+            if let Some((cluster, urls)) = announcement {
+                self.must_repeat = !self.client.learn_members(&cluster, &urls, ANSWER_TIMEOUT).await;
+                return true;
+            }
+        }
+    }
+
+    /// Repeats the last announcement after a backoff, because the caller's own work for it has failed.
+    pub fn repeat(&mut self) {
+        self.must_repeat = true;
+    }
+}
 
 impl Client {
     /// Adds those of these members to the servers that answer for `cluster` within `timeout`, and forgets the learned ones that are
