@@ -48,6 +48,13 @@ use usage_error::UsageError;
 const FAILED: u8 = 1;
 /// Exit code for a wrong command line or configuration.
 const USAGE: u8 = 2;
+/// Exit code after Ctrl-C, as in a shell.
+const INTERRUPTED: u8 = 130;
+
+/// Ctrl-C has ended a wait. The text says what goes on without this program.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Interrupted(String);
 
 /// Runs the command line of this process. `run_added` runs the commands that the caller has added to the tree, and returns
 /// `None` for all others.
@@ -81,6 +88,9 @@ pub fn main(
 
 /// Returns the exit code of a command that has failed.
 pub fn exit_code(error: &anyhow::Error) -> ExitCode {
+    if error.is::<Interrupted>() {
+        return ExitCode::from(INTERRUPTED);
+    }
     ExitCode::from(if error.is::<UsageError>() { USAGE } else { FAILED })
 }
 

@@ -1,15 +1,16 @@
 //! Calls for commands, which are instructions to agents.
 
-use regent_dial::Backoff;
+mod follow;
+
 #[cfg(doc)]
 use regent_types::Code;
 use regent_types::command::{Command, CommandList, CommandStatus, CreateCommand};
-use regent_types::json_text::JsonText;
 use regent_types::{AgentId, CommandId, SessionName};
 
+pub use self::follow::FollowedCommand;
+use self::follow::WAIT_SLICE;
 use crate::page::{Page, fetch_all};
 use crate::request::ApiRequest;
-use crate::sessions::{MAX_POLL_INTERVAL, MIN_POLL_INTERVAL};
 use crate::{Client, Error};
 
 /// Filter for lists of commands. The default matches all commands.
@@ -39,13 +40,15 @@ impl CommandFilter {
 impl Client {
     /// Sends a command to an agent, and waits until it has completed. Returns its latest record, which has the result.
     ///
-    /// A command waits for an offline agent without a limit, unless it has `expires_in`.
+    /// A command waits for an offline agent without a limit, unless it has `expires_in`. The call survives the loss of a node.
+    /// To follow the progress, or to keep the text of the result, use [`Client::submit_command`].
     ///
     /// # Errors
     /// Those of [`Client::create_command`] and [`Client::wait_for_command`].
     pub async fn send_command(&self, agent: &AgentId, command: &CreateCommand) -> Result<Command, Error> {
-        let created = self.create_command(agent, command).await?;
-        self.wait_for_command(&created.command_id).await
+        let mut command = self.submit_command(agent, command, WAIT_SLICE).await?;
+        command.completed().await?;
+        Ok(command.into_record())
     }
 
     /// Queues a command for an agent. Returns before the agent executes it.
@@ -58,48 +61,14 @@ impl Client {
             .await
     }
 
-    /// Like [`Client::create_command`], for a payload that must keep its text, such as numbers of more than 64 bits.
-    ///
-    /// # Errors
-    /// Those of [`Client::create_command`].
-    pub async fn create_command_from_text(
-        &self,
-        agent: &AgentId,
-        command: &CreateCommand<JsonText<'_>>,
-    ) -> Result<Command, Error> {
-        self.fetch(ApiRequest::post(["agents", agent.as_str(), "commands"]).body(command))
-            .await
-    }
-
-    /// Like [`Client::command`], but returns the JSON of the response, in which the payload and the result have their own text.
-    ///
-    /// # Errors
-    /// Those of [`Client::command`].
-    pub async fn command_as_text(&self, id: &CommandId) -> Result<String, Error> {
-        let response = self.send(ApiRequest::get(["commands", id.as_str()])).await?;
-        response.json::<Command>()?;
-        Ok(String::from_utf8_lossy(&response.body).into_owned())
-    }
-
     /// Waits until a command has completed, without a time limit. Returns its latest record.
     ///
     /// # Errors
     /// [`Error::CommandFailed`] if it has failed, has expired or was cancelled; [`Error::ResultRemoved`]; and those of [`Client::command`].
     pub async fn wait_for_command(&self, id: &CommandId) -> Result<Command, Error> {
-        let mut intervals = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
-        loop {
-            let command = self.command(id).await?;
-            if command.status == CommandStatus::Completed {
-                if command.trimmed {
-                    return Err(Error::ResultRemoved(Box::new(command)));
-                }
-                return Ok(command);
-            }
-            if command.status.is_final() {
-                return Err(Error::CommandFailed(Box::new(command)));
-            }
-            tokio::time::sleep(intervals.next_ceiling()).await;
-        }
+        let mut command = self.follow_command(id).await?;
+        command.completed().await?;
+        Ok(command.into_record())
     }
 
     /// Returns one page of the matching commands, oldest first.
@@ -148,7 +117,8 @@ impl Client {
         self.fetch(ApiRequest::get(["commands", id.as_str()])).await
     }
 
-    /// Cancels a command. Fails if the agent has acknowledged it.
+    /// Cancels a command. A custom action that was handed out is only asked to stop: it stays open, with `stop_requested`, and can
+    /// still complete. Other actions cannot be cancelled once the agent has acknowledged them.
     ///
     /// # Errors
     /// [`Code::Forbidden`] for callers other than operators and its sender; [`Code::CommandNotFound`]; [`Code::WrongState`] if its status
@@ -158,7 +128,7 @@ impl Client {
             .await
     }
 
-    /// Retries a command that failed, was cancelled or expired.
+    /// Retries a command that failed, was cancelled or expired. It goes to the end of its queue.
     ///
     /// # Errors
     /// [`Code::Forbidden`] for callers other than operators; [`Code::CommandNotFound`]; [`Code::WrongState`] if its status

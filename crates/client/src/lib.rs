@@ -102,7 +102,7 @@ mod users;
 mod websocket;
 
 pub use client::{Client, Consistency};
-pub use commands::CommandFilter;
+pub use commands::{CommandFilter, FollowedCommand};
 pub use connect::{is_exposed, parse_server, proxy_settings};
 pub use custom_agent::{CustomAgent, HandlerError, ReceivedCommand};
 pub use elector::{LeaderElector, Leadership, LeadershipStatus, LossReason};

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use regent_types::Revision;
 use regent_types::save::ConnectionKey;
 use reqwest::{Method, Url};
 use serde::Serialize;
@@ -35,6 +36,8 @@ pub(crate) struct ApiRequest {
     pub(crate) is_api: bool,
     /// Time that a healthy server works on a read. The next server is asked that much later.
     pub(crate) duration: Duration,
+    /// Parameters that make the server delay its response for up to `duration`.
+    wait: Vec<(&'static str, String)>,
 }
 
 impl ApiRequest {
@@ -55,6 +58,7 @@ impl ApiRequest {
             retry_policy,
             is_api: true,
             duration: Duration::ZERO,
+            wait: Vec::new(),
         }
     }
 
@@ -83,6 +87,34 @@ impl ApiRequest {
     pub(crate) fn query(mut self, query: impl IntoIterator<Item = (&'static str, String)>) -> Self {
         self.query.extend(query);
         self
+    }
+
+    /// Asks the server to answer when the record has ended, or has changed after a revision, at the latest after `wait`.
+    pub(crate) fn wait(mut self, wait: Duration, changed_after: Option<Revision>) -> Self {
+        if !wait.is_zero() {
+            self.duration = wait;
+            self.wait = vec![("wait", format!("{}ms", wait.as_millis()))];
+            self.wait
+                .extend(changed_after.map(|revision| ("changedAfter", revision.to_string())));
+        }
+        self
+    }
+
+    /// Returns the time for which the server is asked to wait.
+    pub(crate) fn wait_time(&self) -> Duration {
+        if self.wait.is_empty() {
+            Duration::ZERO
+        } else {
+            self.duration
+        }
+    }
+
+    /// Asks for an immediate response again. Returns false if the request did not wait.
+    pub(crate) fn end_wait(&mut self) -> bool {
+        let has_waited = !self.wait.is_empty();
+        self.duration -= self.wait_time();
+        self.wait.clear();
+        has_waited
     }
 
     pub(crate) fn body(mut self, body: &impl Serialize) -> Self {
@@ -133,8 +165,10 @@ impl ApiRequest {
             }
             segments.extend(&self.path);
         }
-        if !self.query.is_empty() {
-            url.query_pairs_mut().extend_pairs(&self.query);
+        if !self.query.is_empty() || !self.wait.is_empty() {
+            url.query_pairs_mut()
+                .extend_pairs(&self.query)
+                .extend_pairs(&self.wait);
         }
         Ok(url)
     }

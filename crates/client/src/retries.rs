@@ -72,6 +72,7 @@ pub(crate) struct Retries<'a> {
     client: &'a Client,
     effect: Effect,
     started: Instant,
+    timeout: Duration,
     first: usize,
     attempts: usize,
     /// Attempts that are made after any temporary error, however long they take.
@@ -89,6 +90,7 @@ impl<'a> Retries<'a> {
             client,
             effect,
             started: Instant::now(),
+            timeout: client.timeout(),
             first: client.preferred(),
             attempts: 0,
             min_attempts: 1,
@@ -107,13 +109,19 @@ impl<'a> Retries<'a> {
         }
     }
 
+    /// Adds the time for which a healthy server waits to the timeout of the call.
+    pub(crate) fn extended_by(mut self, wait: Duration) -> Self {
+        self.timeout = self.timeout.saturating_add(wait);
+        self
+    }
+
     /// Returns the server of the next attempt.
     pub(crate) fn server(&self) -> usize {
         (self.first + self.attempts) % self.client.server_count()
     }
 
     pub(crate) fn remaining_time(&self) -> Duration {
-        self.client.timeout().saturating_sub(self.started.elapsed())
+        self.timeout.saturating_sub(self.started.elapsed())
     }
 
     /// Returns true if the cluster may have applied one of the failed attempts.

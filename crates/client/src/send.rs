@@ -50,15 +50,16 @@ impl Client {
         self.send(request).await?.json()
     }
 
-    /// Sends a request to one server after the other until one succeeds or returns a permanent error.
-    pub(crate) async fn send(&self, request: ApiRequest) -> Result<ApiResponse, Error> {
+    /// Sends a request to one server after the other until one succeeds or returns a permanent error. Only the first attempt
+    /// of a waiting request waits.
+    pub(crate) async fn send(&self, mut request: ApiRequest) -> Result<ApiResponse, Error> {
         let key = (request.retry_policy == RetryPolicy::WithIdempotencyKey).then(new_idempotency_key);
         let effect = match request.retry_policy {
             _ if request.method == Method::GET => Effect::None,
             RetryPolicy::Idempotent | RetryPolicy::WithIdempotencyKey => Effect::Once,
             RetryPolicy::OnlyIfNotApplied => Effect::Repeated,
         };
-        let mut retries = Retries::new(self, effect);
+        let mut retries = Retries::new(self, effect).extended_by(request.wait_time());
         loop {
             let server = retries.server();
             let timeout = retries.remaining_time().min(ATTEMPT_TIMEOUT + request.duration);
@@ -76,6 +77,10 @@ impl Client {
                 }
                 Err(failure) => failure,
             };
+            // The node has too many waiting requests, or cannot wait for this record. It says so before any write.
+            if request.end_wait() && matches!(failure.error.code(), Some(Code::Busy | Code::InvalidRequest)) {
+                continue;
+            }
             // An earlier attempt has deleted the record.
             if retries.maybe_applied() && request.method == Method::DELETE && is_not_found(&failure.error) {
                 return Ok(ApiResponse {

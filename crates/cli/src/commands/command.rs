@@ -1,28 +1,33 @@
 //! `regent command`: the commands that the cluster sends to agents.
 
+mod show;
+mod wait;
+
 use std::path::Path;
 use std::time::Duration;
 
 use clap::Subcommand;
 use regent_client::{Client, CommandFilter};
 use regent_types::command::{Command as Record, CommandStatus, CreateCommand, MAX_JSON_BYTES};
+use regent_types::duration::HumanDuration;
 use regent_types::json_text::{self, JsonText};
 use regent_types::{AgentId, CommandId, SessionName};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
+use self::show::{COLUMNS, row};
 use crate::input;
-use crate::output::{self, Format, or_dash};
-
-/// Time after which `send --wait` says what it waits for.
-const NOTICE_DELAY: Duration = Duration::from_secs(3);
+use crate::output::{self, Format};
 
 const SEND_HELP: &str = "\
-A command waits while its agent is offline. It runs at least once, and can run again if the
-agent's leader fails. You must be an operator, or one of the agent's senders.
+A command waits while its agent is offline or cordoned. It can start again if the agent's leader
+fails. You must be an operator, or one of the agent's senders.
+
+With --wait, progress goes to standard error. Ctrl-C ends only the waiting, with exit code 130.
 
 Examples:
-  regent command send greeter greet --payload '{\"name\": \"Ada\"}' --wait";
+  regent command send greeter greet --payload '{\"name\": \"Ada\"}' --wait
+  regent command send web deploy --timeout 10m --max-attempts 1 --expires-in 1h";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -39,6 +44,15 @@ pub(crate) enum Command {
         /// Wait for the end of the command and print its result as JSON, or fail with its error.
         #[arg(long)]
         wait: bool,
+        /// Ask the handler to stop this long after the command was handed out, such as 10m [default: no limit].
+        #[arg(long, value_name = "DURATION")]
+        timeout: Option<HumanDuration>,
+        /// Start the command at most this often if leaders of the agent fail: 1 to 100 [default: 3].
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
+        max_attempts: Option<u32>,
+        /// Let the command expire unless the agent takes it within this time, such as 1h [default: never].
+        #[arg(long, value_name = "DURATION")]
+        expires_in: Option<HumanDuration>,
     },
     /// List commands, oldest first.
     List {
@@ -52,17 +66,17 @@ pub(crate) enum Command {
         #[arg(long, value_parser = status)]
         status: Option<CommandStatus>,
     },
-    /// Show a command. With -o json, also its payload and result.
+    /// Show a command with its payload, progress, result and earlier runs.
     Get {
         /// ID of the command.
         id: CommandId,
     },
-    /// Cancel a command that its agent has not acknowledged yet.
+    /// Cancel a command that waits, or ask the handler of a running one to stop.
     Cancel {
         /// ID of the command.
         id: CommandId,
     },
-    /// Retry a failed, cancelled or expired command.
+    /// Retry a failed, cancelled or expired command, at the end of its queue.
     Retry {
         /// ID of the command.
         id: CommandId,
@@ -97,51 +111,37 @@ fn status(text: &str) -> Result<CommandStatus, String> {
     })
 }
 
-const COLUMNS: [&str; 9] = [
-    "ID", "AGENT", "SESSION", "ACTION", "STATUS", "RUN", "ATTEMPTS", "AGE", "ERROR",
-];
-
-fn row(c: &Record) -> Vec<String> {
-    vec![
-        c.command_id.to_string(),
-        c.agent_id.to_string(),
-        or_dash(c.session_id.as_ref()),
-        c.action.clone(),
-        c.status.as_str().to_owned() + if c.trimmed { " (trimmed)" } else { "" },
-        c.run.to_string(),
-        c.attempts.to_string(),
-        output::age(c.created_at),
-        or_dash(c.error.as_ref()),
-    ]
-}
-
 /// Sends the request and prints the response.
 pub(crate) async fn run(client: &Client, command: Command, format: Format) -> anyhow::Result<()> {
-    let one = |record: Record| output::record(format, &record, &COLUMNS, row);
+    let one = |record: &Record| output::record(format, record, &COLUMNS, row);
     match command {
         Command::Send {
             agent,
             action,
             payload,
             wait,
+            timeout,
+            max_attempts,
+            expires_in,
         } => {
-            let request = CreateCommand::new(action, JsonText(payload.unwrap_or_default().into()));
-            let created = client.create_command_from_text(&agent, &request).await?;
+            let request = CreateCommand {
+                expires_in,
+                timeout,
+                max_attempts,
+                ..CreateCommand::new(action, JsonText(payload.unwrap_or_default().into()))
+            };
             if !wait {
-                return one(created);
+                return one(client
+                    .submit_command(&agent, &request, Duration::ZERO)
+                    .await?
+                    .record());
             }
-            let completed = wait_for(client, &created.command_id).await?;
-            if matches!(format, Format::Yaml | Format::Name) {
-                return one(completed);
+            let completed = wait::send(client, &agent, &request).await?;
+            match format {
+                Format::Table => Ok(output::json(completed.result_text())?),
+                Format::Json => Ok(output::json(completed.text())?),
+                Format::Yaml | Format::Name => one(completed.record()),
             }
-            let record = client.command_as_text(&completed.command_id).await?;
-            anyhow::ensure!(
-                json_text::member(&record, "trimmed") != Some("true"),
-                "command {} has completed, but its result was removed",
-                completed.command_id
-            );
-            let result = json_text::member(&record, "result").filter(|_| format == Format::Table);
-            Ok(output::json(result.unwrap_or(&record))?)
         }
         Command::List {
             agent,
@@ -155,12 +155,25 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             };
             output::records(format, &client.all_commands(&filter).await?, &COLUMNS, row)
         }
-        Command::Get { id } if format == Format::Json => {
-            Ok(output::json(&client.command_as_text(&id).await?)?)
+        Command::Get { id } => {
+            let command = client.follow_command(&id).await?;
+            match format {
+                Format::Table => show::describe(&command),
+                Format::Json => Ok(output::json(command.text())?),
+                Format::Yaml | Format::Name => one(command.record()),
+            }
         }
-        Command::Get { id } => one(client.command(&id).await?),
-        Command::Cancel { id } => one(client.cancel_command(&id).await?),
-        Command::Retry { id } => one(client.retry_command(&id).await?),
+        Command::Cancel { id } => {
+            let command = client.cancel_command(&id).await?;
+            if show::is_stopping(&command) {
+                output::note(&format!(
+                    "command {id} was already handed out, so its handler was only asked to stop, and can still complete; \
+                     `regent command get {id}` shows the outcome"
+                ));
+            }
+            one(&command)
+        }
+        Command::Retry { id } => one(&client.retry_command(&id).await?),
         Command::Delete { ids } => {
             for id in &ids {
                 client.delete_command(id).await?;
@@ -168,21 +181,4 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             Ok(())
         }
     }
-}
-
-/// Waits until a command has completed. Names it if that takes long, because Ctrl-C does not cancel it.
-async fn wait_for(client: &Client, id: &CommandId) -> anyhow::Result<Record> {
-    if let Ok(ended) = tokio::time::timeout(NOTICE_DELAY, client.wait_for_command(id)).await {
-        return Ok(ended?);
-    }
-    if client
-        .command(id)
-        .await
-        .is_ok_and(|command| command.status == CommandStatus::Pending)
-    {
-        output::note(&format!(
-            "command {id} waits for its agent, or for earlier commands; `regent command cancel {id}` removes it from the queue"
-        ));
-    }
-    Ok(client.wait_for_command(id).await?)
 }
