@@ -12,5 +12,5 @@ async fn main() -> Result<(), HandlerError> {
             .ok_or("the payload has no name")?;
         Ok(format!("Hello, {name}").into())
     });
-    Ok(agent.run().await?)
+    Ok(agent.run_until_signal().await?)
 }

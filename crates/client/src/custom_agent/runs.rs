@@ -1,173 +1,234 @@
-//! Calls the handlers of commands, and turns their outcomes into frames.
+//! Decides which command a process starts, and what it remembers, reports and refuses. Does no I/O, and reads no clock.
 //!
-//! Invariant: within one term, each run of a command calls its handler once, however often it is delivered.
+//! The cluster hands out one command at a time, so the last run is all that a process must remember. It does so across terms.
+//! `clients/vectors/agent.json` has the cases.
+//!
+//! Invariants: one handler runs at a time, and a handler that has given up never completes its command.
 
-use std::any::Any;
-use std::collections::BTreeMap;
-use std::panic::AssertUnwindSafe;
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::VecDeque;
 
-use futures::future::{BoxFuture, FutureExt as _};
 use regent_types::command::MAX_JSON_BYTES;
-use regent_types::frame::{AgentFrame, CommandFrame, Complete, FailedFrame};
-use regent_types::json_text;
-use regent_types::{CommandId, FencingToken, UserName};
-use serde_json::Value;
-use tokio::sync::watch;
-use tokio::task::JoinSet;
-
-use crate::clock::boot_ms;
+use regent_types::frame::{Ack, AgentFrame, CommandFrame, Complete, FailedFrame};
+use regent_types::{CommandId, FencingToken, json_text};
+use serde_json::{Value, json};
 
 /// Characters of an error that are sent. The cluster stores no more.
 const MAX_ERROR_CHARS: usize = 2_000;
+/// Commands that can wait. A second one arrives only after the cluster has ended the first by itself, so the oldest is dropped.
+const MAX_WAITING: usize = 64;
 
-/// Error of a handler. The sender of the command gets its text.
-pub type HandlerError = Box<dyn std::error::Error + Send + Sync>;
-
-type Handler = Arc<dyn Fn(ReceivedCommand) -> BoxFuture<'static, Result<Value, HandlerError>> + Send + Sync>;
-/// Handlers by their action.
-pub(super) type Handlers = BTreeMap<String, Handler>;
-
-/// A command as its handler gets it.
-#[derive(Debug, Clone)]
-pub struct ReceivedCommand {
-    /// Id of the command. It is the same whenever the command runs again, so it can serve as an idempotency key.
-    pub id: CommandId,
-    /// Arguments from the sender; an empty object if there are none.
-    pub payload: Value,
-    /// User who has sent the command.
-    pub sender: Option<UserName>,
-    /// Fencing token of this leader. Pass it to the target of the action, which must reject a lower one than it has seen.
-    pub token: FencingToken,
-    /// End of the leadership in milliseconds of [`boot_ms`]; 0 once it is lost.
-    valid_until: watch::Receiver<u64>,
+/// A command as it has arrived.
+pub(super) struct Delivery {
+    pub(super) frame: CommandFrame,
+    pub(super) payload_text: String,
 }
 
-impl ReceivedCommand {
-    /// Returns whether this replica still leads. Call it directly before each action. It reads the clock, so it is correct even
-    /// directly after a freeze. Once it is false, the result of the handler is discarded, and the command runs again.
-    pub fn is_valid(&self) -> bool {
-        boot_ms() < *self.valid_until.borrow()
+/// Answer to a delivery.
+pub(super) enum Step {
+    /// Start its handler, and acknowledge it.
+    Start(Ack, Box<Delivery>),
+    /// Acknowledge a run that this process has started before, and report its outcome if it has ended.
+    Known(Ack, Option<AgentFrame>),
+    /// Report that it was not started, because of a request to stop.
+    Refuse(AgentFrame),
+}
+
+/// End of a handler.
+pub(super) struct Returned {
+    pub(super) result: Result<Value, String>,
+    /// Whether the handler has seen that it must not go on.
+    pub(super) has_given_up: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Runs {
+    last: Option<Run>,
+    /// Commands that wait for the running handler, or for the first renewal of the lease.
+    waiting: VecDeque<Delivery>,
+}
+
+struct Run {
+    id: CommandId,
+    number: u32,
+    /// Token and attempt of its last delivery.
+    token: FencingToken,
+    attempt: u32,
+    state: State,
+}
+
+enum State {
+    Running,
+    /// Still running after a request to stop.
+    Stopping,
+    /// The action has happened, or has failed by itself. The outcome also holds for the next attempt.
+    Ended(AgentFrame),
+    /// The handler has given up after a request to stop, or was not started. The outcome holds only under this token.
+    Stopped(AgentFrame),
+}
+
+impl Runs {
+    /// Queues a command, unless it already waits.
+    pub(super) fn deliver(&mut self, delivery: Delivery) {
+        let frame = &delivery.frame;
+        if let Some(reason) = &frame.stop {
+            self.request_stop(&frame.command_id, frame.run, reason);
+        }
+        if self.waiting_frame(&frame.command_id, frame.run).is_some() {
+            return;
+        }
+        if self.waiting.len() == MAX_WAITING {
+            self.waiting.pop_front();
+        }
+        self.waiting.push_back(delivery);
     }
 
-    /// Waits until this replica no longer leads.
-    pub async fn invalidated(&self) {
-        let mut valid_until = self.valid_until.clone();
-        while self.is_valid() {
-            let remaining = valid_until.borrow_and_update().saturating_sub(boot_ms());
-            let _ = tokio::time::timeout(Duration::from_millis(remaining), valid_until.changed()).await;
+    /// Records a request to stop the running command or a waiting one.
+    pub(super) fn request_stop(&mut self, id: &CommandId, number: u32, reason: &str) {
+        if let Some(run) = &mut self.last
+            && run.is(id, number)
+            && matches!(run.state, State::Running)
+        {
+            run.state = State::Stopping;
+        }
+        if let Some(frame) = self.waiting_frame(id, number) {
+            frame.stop = Some(reason.to_owned());
         }
     }
+
+    fn waiting_frame(&mut self, id: &CommandId, number: u32) -> Option<&mut CommandFrame> {
+        let mut frames = self.waiting.iter_mut().map(|delivery| &mut delivery.frame);
+        frames.find(|frame| frame.command_id == *id && frame.run == number)
+    }
+
+    /// Returns true if the running handler was asked to stop.
+    pub(super) fn is_stop_requested(&self) -> bool {
+        self.last
+            .as_ref()
+            .is_some_and(|run| matches!(run.state, State::Stopping))
+    }
+
+    /// Forgets the waiting commands at the end of a connection. The next connection delivers them again.
+    pub(super) fn drop_waiting(&mut self) {
+        self.waiting.clear();
+    }
+
+    /// Answers the next command that need not wait. The caller's guard must be valid. `may_start` is false during an orderly stop.
+    pub(super) fn next(&mut self, may_start: bool) -> Option<Step> {
+        if let Some(run) = &mut self.last {
+            if let Some(index) = self
+                .waiting
+                .iter()
+                .position(|delivery| run.answers(&delivery.frame))
+            {
+                let frame = self.waiting.remove(index)?.frame;
+                run.token = frame.token;
+                run.attempt = frame.attempt;
+                return Some(Step::Known(run.ack(), run.outcome().cloned()));
+            }
+            if matches!(run.state, State::Running | State::Stopping) {
+                return None;
+            }
+        }
+        let delivery = self
+            .waiting
+            .pop_front_if(|delivery| may_start || delivery.frame.stop.is_some())?;
+        let run = self.last.insert(Run::of(&delivery.frame));
+        if delivery.frame.stop.is_none() {
+            return Some(Step::Start(run.ack(), Box::new(delivery)));
+        }
+        let refusal = run.stopped(String::new());
+        run.state = State::Stopped(refusal.clone());
+        Some(Step::Refuse(refusal))
+    }
+
+    /// Records the end of the running handler, and returns its outcome. Returns `None` if it has given up without a request to stop.
+    /// The term must then end, so that the cluster hands out the command again.
+    pub(super) fn finish(&mut self, returned: Returned) -> Option<AgentFrame> {
+        let mut run = self.last.take()?;
+        let result = returned
+            .result
+            .map_err(|error| error.chars().take(MAX_ERROR_CHARS).collect::<String>());
+        run.state = match (returned.has_given_up, &run.state) {
+            (false, _) => State::Ended(run.ended(result)),
+            (true, State::Stopping) => State::Stopped(run.stopped(result.err().unwrap_or_default())),
+            (true, State::Running | State::Ended(_) | State::Stopped(_)) => return None,
+        };
+        self.last.insert(run).outcome().cloned()
+    }
+
+    /// Returns the last outcome, if its command was delivered under this token.
+    pub(super) fn outcome_under(&self, token: FencingToken) -> Option<AgentFrame> {
+        self.last
+            .as_ref()
+            .filter(|run| run.token == token)?
+            .outcome()
+            .cloned()
+    }
 }
 
-/// A command and the number of its run.
-type RunKey = (CommandId, u32);
-
-/// Runs of one term.
-pub(super) struct Runs<'a> {
-    handlers: &'a Handlers,
-    valid_until: watch::Sender<u64>,
-    /// Outcome of each run that may be delivered again, or `None` while its handler runs.
-    outcomes: BTreeMap<RunKey, Option<AgentFrame>>,
-    tasks: JoinSet<(RunKey, AgentFrame)>,
-}
-
-impl<'a> Runs<'a> {
-    pub(super) fn new(handlers: &'a Handlers) -> Self {
+impl Run {
+    fn of(frame: &CommandFrame) -> Self {
         Self {
-            handlers,
-            valid_until: watch::Sender::new(0),
-            outcomes: BTreeMap::new(),
-            tasks: JoinSet::new(),
-        }
-    }
-
-    /// Tells the handlers until when they may act.
-    pub(super) fn set_valid_until(&self, until: u64) {
-        self.valid_until.send_replace(until);
-    }
-
-    /// Starts the handler of a command unless this run is known. Returns the outcome of a run that has ended.
-    pub(super) fn start(&mut self, frame: CommandFrame) -> Option<AgentFrame> {
-        let key = (frame.command_id.clone(), frame.run);
-        if let Some(known) = self.outcomes.get(&key) {
-            return known.clone();
-        }
-        // The cluster sends a command only after the previous one has ended.
-        self.outcomes.retain(|_, outcome| outcome.is_none());
-        self.outcomes.insert(key.clone(), None);
-
-        let handler = self.handlers.get(&frame.action).cloned().ok_or_else(|| {
-            let actions = self.handlers.keys().cloned().collect::<Vec<_>>().join(", ");
-            format!("the agent has no action {}; it has: {actions}", frame.action)
-        });
-        let command = ReceivedCommand {
-            id: frame.command_id,
-            payload: frame.payload,
-            sender: frame.sender,
+            id: frame.command_id.clone(),
+            number: frame.run,
             token: frame.token,
-            valid_until: self.valid_until.subscribe(),
-        };
-        self.tasks.spawn(async move {
-            let called = AssertUnwindSafe(async { handler?(command).await })
-                .catch_unwind()
-                .await;
-            let result = match called {
-                Ok(Ok(result)) => Ok(result),
-                Ok(Err(error)) => Err(error.to_string()),
-                Err(panic) => Err(format!("the handler panicked: {}", message_of(&*panic))),
-            };
-            (key.clone(), outcome(key, result))
-        });
-        None
-    }
-
-    /// Waits until a handler has ended, and returns its outcome. Cancel safe.
-    pub(super) async fn next_outcome(&mut self) -> AgentFrame {
-        let Some(Ok((key, outcome))) = self.tasks.join_next().await else {
-            // No handler runs, or the runtime is shutting down.
-            return std::future::pending().await;
-        };
-        self.outcomes.insert(key, Some(outcome.clone()));
-        outcome
-    }
-}
-
-impl Drop for Runs<'_> {
-    /// Lets the handlers end by themselves: to abort them would leave their work at an arbitrary point.
-    fn drop(&mut self) {
-        self.set_valid_until(0);
-        self.tasks.detach_all();
-    }
-}
-
-fn outcome((command_id, run): RunKey, result: Result<Value, String>) -> AgentFrame {
-    match result {
-        Ok(result) => {
-            let refusal = json_text::check(&result.to_string(), MAX_JSON_BYTES).err();
-            let omitted = refusal.map(|why| format!("the result {why}"));
-            AgentFrame::Complete(Complete {
-                command_id,
-                run: Some(run),
-                // A node that does not know `omitted` stores this note.
-                result: omitted
-                    .as_ref()
-                    .map_or(result, |why| serde_json::json!({ "omitted": why })),
-                omitted,
-            })
-        }
-        Err(error) => {
-            tracing::warn!(command = %command_id, error, "command failed");
-            let error = error.chars().take(MAX_ERROR_CHARS).collect();
-            AgentFrame::Failed(FailedFrame::permanent(command_id, Some(run), error))
+            attempt: frame.attempt,
+            state: State::Running,
         }
     }
-}
 
-fn message_of(panic: &(dyn Any + Send)) -> &str {
-    let formatted = panic.downcast_ref::<String>().map(String::as_str);
-    formatted
-        .or(panic.downcast_ref::<&str>().copied())
-        .unwrap_or("no message")
+    fn is(&self, id: &CommandId, number: u32) -> bool {
+        self.id == *id && self.number == number
+    }
+
+    /// Returns true if a delivery needs no other run than this one.
+    fn answers(&self, frame: &CommandFrame) -> bool {
+        if !self.is(&frame.command_id, frame.run) {
+            return false;
+        }
+        // After another holder, the machine may no longer be as this outcome says.
+        let had_no_other_holder = self.attempt.checked_add(1) == Some(frame.attempt);
+        self.token == frame.token || (had_no_other_holder && matches!(self.state, State::Ended(_)))
+    }
+
+    fn ack(&self) -> Ack {
+        Ack {
+            command_id: self.id.clone(),
+            run: Some(self.number),
+        }
+    }
+
+    fn outcome(&self) -> Option<&AgentFrame> {
+        match &self.state {
+            State::Running | State::Stopping => None,
+            State::Ended(outcome) | State::Stopped(outcome) => Some(outcome),
+        }
+    }
+
+    fn ended(&self, result: Result<Value, String>) -> AgentFrame {
+        let result = match result {
+            Ok(result) => result,
+            Err(error) => return AgentFrame::Failed(self.failed(error)),
+        };
+        let refusal = json_text::check(&result.to_string(), MAX_JSON_BYTES).err();
+        let omitted = refusal.map(|why| format!("the result {why}"));
+        AgentFrame::Complete(Complete {
+            command_id: self.id.clone(),
+            run: Some(self.number),
+            // A node that does not know `omitted` stores this note.
+            result: omitted.as_ref().map_or(result, |why| json!({ "omitted": why })),
+            omitted,
+        })
+    }
+
+    fn stopped(&self, error: String) -> AgentFrame {
+        AgentFrame::Failed(FailedFrame {
+            stopped: true,
+            ..self.failed(error)
+        })
+    }
+
+    fn failed(&self, error: String) -> FailedFrame {
+        FailedFrame::permanent(self.id.clone(), Some(self.number), error)
+    }
 }

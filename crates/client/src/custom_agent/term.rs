@@ -5,6 +5,9 @@
 //!
 //! Invariant: a handler starts, and its outcome is sent, only while the [`LeaseGuard`] is valid. A guard that has lapsed ends the
 //! term, because a handler may have seen that, and given up.
+//!
+//! An orderly stop ends a term with `lease_release`, after the last outcome and on the same connection. The cluster then knows that
+//! a command which it has handed out meanwhile was never started.
 
 use std::time::Duration;
 
@@ -12,24 +15,25 @@ use futures::{SinkExt as _, StreamExt as _};
 use regent_dial::Backoff;
 use regent_types::agent::RegisterAgent;
 use regent_types::frame::{
-    Ack, AgentFrame, CommandFrame, Heartbeat, HeldLease, Hello, LeaseCampaignFrame, LeaseKeepaliveFrame,
-    PROTOCOL, ServerFrame, Welcome,
+    AgentFrame, CUSTOM_RUNTIME, Heartbeat, HeldLease, Hello, LeaseCampaignFrame, LeaseKeepaliveFrame,
+    LeaseReleaseFrame, Members, PROTOCOL, ServerFrame, Welcome,
 };
 use regent_types::save::ConnectionKey;
-use regent_types::{AgentId, Code, FencingToken, LeaseName, Problem, Time};
+use regent_types::{AgentId, ClusterId, Code, FencingToken, LeaseName, Problem, Time, json_text};
+use tokio::sync::watch;
 use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::{Bytes, Message};
 
-use super::runs::{Handlers, Runs};
+use super::handler::{HandlerEvent, Handlers, RunningHandler};
+use super::runs::{Delivery, Step};
+use super::worker::Worker;
 use crate::clock::boot_ms;
 use crate::guard::{KEEPALIVES_PER_TTL, LeaseGuard};
 use crate::retries::{INITIAL_BACKOFF, MAX_BACKOFF};
 use crate::websocket::OPEN_TIMEOUT;
-use crate::{Client, Error, WebSocket, WebSocketError};
+use crate::{Announcement, Client, Error, WebSocket, WebSocketError};
 
-/// The cluster refuses a replica whose runtime id differs from that of running sessions, or of other replicas.
-const RUNTIME_ID: &str = "custom";
 /// Timeout for the answer to `hello`, in milliseconds. Equals the node's deadline for a write.
 const WELCOME_TIMEOUT_MS: u64 = 10_000;
 /// A replica leaves a node that does not answer a ping within this part of the TTL. More than half of the TTL then remains.
@@ -40,6 +44,16 @@ pub(super) struct Settings {
     pub(super) client: Client,
     pub(super) id: AgentId,
     pub(super) ttl: Duration,
+    pub(super) handlers: Handlers,
+    /// True from the request of an orderly stop on.
+    pub(super) is_stopping: watch::Sender<bool>,
+    pub(super) members: watch::Sender<Announcement>,
+}
+
+impl Settings {
+    pub(super) fn is_stopping(&self) -> bool {
+        *self.is_stopping.borrow()
+    }
 }
 
 /// Reason for the end of a connection.
@@ -48,6 +62,8 @@ enum End {
     Disconnected(String),
     /// The term is over.
     LeaseLost(String),
+    /// An orderly stop is complete.
+    Stopped,
     /// A retry cannot succeed.
     Fatal(Error),
 }
@@ -61,8 +77,11 @@ struct Connection {
     answer_deadline: Option<u64>,
     heartbeat_interval: u64,
     next_heartbeat: u64,
-    /// Command that waits for the first renewal of the lease.
-    waiting: Option<CommandFrame>,
+    /// Cluster of the node, from its `welcome` on.
+    cluster: Option<ClusterId>,
+    /// Whether an outcome was sent. The last one is then among them.
+    has_reported: bool,
+    has_released: bool,
 }
 
 pub(super) struct Term<'a> {
@@ -73,55 +92,72 @@ pub(super) struct Term<'a> {
     guard: LeaseGuard,
     /// Secret of the last connection, with which the next one replaces it. `None` before the first `welcome`.
     key: Option<ConnectionKey>,
-    runs: Runs<'a>,
+    worker: &'a mut Worker,
     backoff: Backoff,
 }
 
 impl<'a> Term<'a> {
-    pub(super) fn new(settings: &'a Settings, handlers: &'a Handlers) -> Self {
+    pub(super) fn new(settings: &'a Settings, worker: &'a mut Worker) -> Self {
         Self {
             settings,
             replica: format!("{}-{:08x}", std::process::id(), rand::random::<u32>()),
             token: None,
             guard: LeaseGuard::new(u64::try_from(settings.ttl.as_millis()).unwrap_or(u64::MAX)),
             key: None,
-            runs: Runs::new(handlers),
+            worker,
             backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
         }
     }
 
-    /// Connects to one node after the other until the lease is lost.
+    /// Connects to one node after the other until the lease is lost or released.
     pub(super) async fn run(mut self) -> Result<(), Error> {
         let client = &self.settings.client;
         let agent = &self.settings.id;
         loop {
             let server = client.preferred();
             let Err(end) = self.serve(server).await;
-            client.prefer(server + 1);
+            self.worker.runs.drop_waiting();
             match end {
                 End::Disconnected(reason) => {
+                    client.prefer(server + 1);
                     let node = client.server_name(server);
                     tracing::warn!(%agent, node, reason, "no connection to the node; trying the next one");
                 }
                 End::LeaseLost(reason) => {
+                    client.prefer(server + 1);
                     tracing::warn!(%agent, reason, "lost the lease; standing by");
                     return Ok(());
                 }
+                End::Stopped => return Ok(()),
                 End::Fatal(error) => return Err(error),
             }
-            tokio::time::sleep(self.backoff.next_delay()).await;
+            let delay = self.backoff.next_delay();
+            if tokio::time::timeout(delay, self.stopped_without_lease())
+                .await
+                .is_ok()
+            {
+                return Ok(());
+            }
         }
     }
 
     async fn serve(&mut self, server: usize) -> Result<!, End> {
         self.check_guard()?;
+        let socket = tokio::select! {
+            socket = self.connect(server) => socket?,
+            () = self.stopped_without_lease() => return Err(End::Stopped),
+        };
+        let mut is_stopping = self.settings.is_stopping.subscribe();
+        is_stopping.mark_changed();
         let mut connection = Connection {
-            socket: self.connect(server).await?,
+            socket,
             awaits_welcome: false,
             answer_deadline: None,
             heartbeat_interval: self.guard.ttl_ms() / KEEPALIVES_PER_TTL,
             next_heartbeat: 0,
-            waiting: None,
+            cluster: None,
+            has_reported: false,
+            has_released: false,
         };
         self.send_hello(&mut connection).await?;
         loop {
@@ -136,14 +172,29 @@ impl<'a> Term<'a> {
                     Some(Err(error)) => return Err(End::Disconnected(error.to_string())),
                     None => return Err(End::Disconnected("the node closed the connection".to_owned())),
                 },
-                outcome = self.runs.next_outcome(), if !connection.awaits_welcome => {
-                    self.check_guard()?;
-                    self.send(&mut connection, &outcome).await?;
+                event = self.worker.next_event(), if !connection.awaits_welcome => {
+                    self.forward(&mut connection, event).await?;
                 }
+                _ = is_stopping.changed() => {}
                 () = tokio::time::sleep(sleep) => {}
             }
+            self.answer_commands(&mut connection).await?;
+            self.release_if_due(&mut connection).await?;
             self.send_heartbeat_if_due(&mut connection).await?;
         }
+    }
+
+    /// Waits for an orderly stop, and for ever if this term has renewed its lease: it must then try to report and to release.
+    async fn stopped_without_lease(&self) {
+        if self.guard.valid_until() > 0 {
+            return std::future::pending().await;
+        }
+        let _ = self
+            .settings
+            .is_stopping
+            .subscribe()
+            .wait_for(|is_stopping| *is_stopping)
+            .await;
     }
 
     async fn connect(&self, server: usize) -> Result<WebSocket, End> {
@@ -189,8 +240,12 @@ impl<'a> Term<'a> {
         }
         match message {
             Message::Text(text) => match ServerFrame::parse(&text) {
-                Ok(Some(frame)) => self.handle(connection, frame).await,
-                Ok(None) | Err(_) => Ok(()),
+                Ok(Some(frame)) => self.handle(connection, frame, &text).await,
+                Ok(None) => Ok(()),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to read a frame of the node; ignoring it");
+                    Ok(())
+                }
             },
             // Later, the cause may be this term's own former connection.
             Message::Close(Some(close)) if close.code == CloseCode::Policy && self.key.is_none() => {
@@ -205,7 +260,12 @@ impl<'a> Term<'a> {
         }
     }
 
-    async fn handle(&mut self, connection: &mut Connection, frame: ServerFrame) -> Result<(), End> {
+    async fn handle(
+        &mut self,
+        connection: &mut Connection,
+        frame: ServerFrame,
+        text: &str,
+    ) -> Result<(), End> {
         match frame {
             ServerFrame::Welcome(welcome) => self.welcomed(connection, welcome).await?,
             ServerFrame::LeaseGranted(grant) if self.token.is_none() => {
@@ -216,40 +276,127 @@ impl<'a> Term<'a> {
             }
             ServerFrame::LeaseRenewed(renewal) if Some(renewal.token) == self.token => {
                 self.guard.record_ack(renewal.seq, renewal.ttl_ms);
-                self.runs.set_valid_until(self.guard.valid_until());
+                if let Some(handler) = &self.worker.handler {
+                    handler.extend(self.guard.valid_until());
+                }
                 self.backoff.reset();
             }
             ServerFrame::LeaseObserved(_) => self.backoff.reset(),
+            ServerFrame::LeaseLost(_) if connection.has_released => return Err(End::Stopped),
             ServerFrame::LeaseLost(loss) => return Err(End::LeaseLost(loss.reason)),
             ServerFrame::LeaseRefused(refusal) => {
                 let problem = Problem::new(refusal.code, refusal.detail);
                 return Err(classify(Error::Problem(Box::new(problem))));
             }
-            ServerFrame::Command(command) if Some(command.token) == self.token => {
-                connection.waiting = Some(command);
+            ServerFrame::Command(frame) if Some(frame.token) == self.token => {
+                let payload =
+                    json_text::member(text, "payload").and_then(|frame| json_text::member(frame, "payload"));
+                let payload_text = payload.unwrap_or("null").to_owned();
+                self.worker.runs.deliver(Delivery { frame, payload_text });
+            }
+            ServerFrame::CommandStop(stop) => {
+                self.worker
+                    .runs
+                    .request_stop(&stop.command_id, stop.run, &stop.reason);
+            }
+            ServerFrame::Members(members) => {
+                let announcement = connection.cluster.clone().map(|cluster| (cluster, members.urls));
+                self.settings.members.send_replace(announcement);
+            }
+            ServerFrame::Error(error) => {
+                tracing::warn!(detail = error.detail, "the node has refused a frame");
             }
             // Only agents with sessions need the others.
             _ => {}
         }
+        if self.worker.runs.is_stop_requested() {
+            self.worker.invalidate_handler();
+        }
+        Ok(())
+    }
 
-        if self.guard.is_valid(boot_ms())
-            && let Some(command) = connection.waiting.take()
+    /// Starts, acknowledges or refuses the waiting commands whose time has come.
+    async fn answer_commands(&mut self, connection: &mut Connection) -> Result<(), End> {
+        if connection.awaits_welcome || connection.has_released {
+            return Ok(());
+        }
+        while self.guard.is_valid(boot_ms())
+            && let Some(step) = self.worker.runs.next(!self.settings.is_stopping())
         {
-            let ack = Ack {
-                command_id: command.command_id.clone(),
-                run: Some(command.run),
-            };
-            self.send(connection, &AgentFrame::Ack(ack)).await?;
-            self.check_guard()?;
-            if let Some(outcome) = self.runs.start(command) {
-                self.send(connection, &outcome).await?;
+            match step {
+                Step::Start(ack, delivery) => {
+                    // First, because the run counts as started even if the connection now breaks.
+                    let handler =
+                        RunningHandler::start(&self.settings.handlers, *delivery, self.guard.valid_until());
+                    self.worker.handler = Some(handler);
+                    self.send(connection, &AgentFrame::Ack(ack)).await?;
+                }
+                Step::Known(ack, outcome) => {
+                    self.send(connection, &AgentFrame::Ack(ack)).await?;
+                    if let Some(outcome) = outcome {
+                        self.report(connection, &outcome).await?;
+                    }
+                }
+                Step::Refuse(outcome) => self.report(connection, &outcome).await?,
             }
         }
         Ok(())
     }
 
+    /// Sends the progress or the outcome of the running handler.
+    async fn forward(&mut self, connection: &mut Connection, event: HandlerEvent) -> Result<(), End> {
+        let (progress, returned) = match event {
+            HandlerEvent::Progress(progress) => {
+                return self.send(connection, &AgentFrame::Progress(progress)).await;
+            }
+            HandlerEvent::Returned(progress, returned) => (progress, returned),
+        };
+        self.worker.handler = None;
+        let Some(outcome) = self.worker.runs.finish(returned) else {
+            return Err(End::LeaseLost("the handler has given up".to_owned()));
+        };
+        self.check_guard()?;
+        if let Some(progress) = progress {
+            self.send(connection, &AgentFrame::Progress(progress)).await?;
+        }
+        self.report(connection, &outcome).await
+    }
+
+    async fn report(&self, connection: &mut Connection, outcome: &AgentFrame) -> Result<(), End> {
+        connection.has_reported = true;
+        self.send(connection, outcome).await
+    }
+
+    /// Releases the lease during an orderly stop, once no handler runs.
+    async fn release_if_due(&self, connection: &mut Connection) -> Result<(), End> {
+        if !self.settings.is_stopping() {
+            return Ok(());
+        }
+        let Some(token) = self.token else {
+            return Err(End::Stopped);
+        };
+        if connection.awaits_welcome || connection.has_released || self.worker.handler.is_some() {
+            return Ok(());
+        }
+        self.check_guard()?;
+        // An earlier connection may have lost it.
+        if !connection.has_reported
+            && let Some(outcome) = self.worker.runs.outcome_under(token)
+        {
+            self.report(connection, &outcome).await?;
+        }
+        connection.has_released = true;
+        let release = LeaseReleaseFrame {
+            name: self.lease(),
+            token,
+            reported: true,
+        };
+        self.send(connection, &AgentFrame::LeaseRelease(release)).await
+    }
+
     async fn welcomed(&mut self, connection: &mut Connection, welcome: Welcome) -> Result<(), End> {
         self.key = Some(welcome.key);
+        connection.cluster = Some(welcome.cluster_id);
         connection.awaits_welcome = false;
         connection.answer_deadline = None;
         connection.heartbeat_interval = connection.heartbeat_interval.min(welcome.heartbeat_ms);
@@ -278,12 +425,13 @@ impl<'a> Term<'a> {
         });
         let hello = Hello {
             protocol: PROTOCOL,
-            runtime_id: RUNTIME_ID.to_owned(),
+            features: vec![Members::FEATURE.to_owned()],
+            runtime_id: CUSTOM_RUNTIME.to_owned(),
             leases: held.into_iter().collect(),
             key: self.key.clone(),
             // Clears the capabilities of an earlier agent with this id, so that this one gets no sessions.
             registration: Some(Box::new(RegisterAgent {
-                platform: RUNTIME_ID.to_owned(),
+                platform: CUSTOM_RUNTIME.to_owned(),
                 ..RegisterAgent::new(self.settings.id.clone())
             })),
             ..Hello::default()
@@ -349,6 +497,13 @@ impl<'a> Term<'a> {
 
     fn lease(&self) -> LeaseName {
         LeaseName::of_agent(&self.settings.id)
+    }
+}
+
+impl Drop for Term<'_> {
+    fn drop(&mut self) {
+        self.worker.runs.drop_waiting();
+        self.worker.invalidate_handler();
     }
 }
 

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // Clippy does not recognize test helpers as tests
 
+mod agent_vectors;
 mod commands;
 mod elector;
 mod newer_server;
