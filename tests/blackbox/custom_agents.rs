@@ -1,5 +1,7 @@
 //! Agents of the Rust client, and the users who send commands to them. The Python client has the same tests.
 
+mod running;
+
 use regent_client::{Client, CustomAgent, Error, ReceivedCommand};
 use regent_harness::wire::Api;
 use regent_harness::{Dev, eventually, new_session, session_state, timeouts};
