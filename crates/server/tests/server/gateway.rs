@@ -531,10 +531,14 @@ async fn oversized_frame_closes_the_connection() {
     agent
         .send(
             "progress",
-            json!({"commandId": "c", "message": "x".repeat(2 << 20)}),
+            json!({"commandId": "c", "message": "x".repeat(1 << 20)}),
         )
         .await;
-    agent.closed().await;
+    let closed = agent.closed().await;
+    assert!(
+        closed.code == 1009 && closed.reason.contains("1048576 bytes"),
+        "{closed:?}"
+    );
     node.until("agents/a", "it is offline", |a| a["status"] == "offline")
         .await;
 }

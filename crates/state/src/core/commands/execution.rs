@@ -22,9 +22,7 @@ use regent_types::{AgentId, LeaseName};
 
 use super::{LEVEL, failure, finish};
 use crate::limits::{MAX_EARLIER_RUNS, MAX_RUN_ERROR};
-use crate::record::{
-    Agent, Attempt, Command, CommandState, EndedRun, Execution, RunEnding, Stop, StopCause,
-};
+use crate::record::{Agent, Attempt, Command, CommandState, EndedRun, Execution, RunEnding, Stop, StopCause};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
