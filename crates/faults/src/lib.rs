@@ -133,11 +133,13 @@ impl FromStr for Fault {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Self, String> {
-        Self::ALL
-            .into_iter()
+        // Unrolled, this search costs LLVM 23 twice the time with each further fault: many minutes for twenty.
+        let all = std::hint::black_box(&Self::ALL[..]);
+        all.iter()
+            .copied()
             .find(|fault| fault.name() == name)
             .ok_or_else(|| {
-                let known: Vec<&str> = Self::ALL.iter().map(|fault| fault.name()).collect();
+                let known: Vec<&str> = all.iter().map(|fault| fault.name()).collect();
                 format!("there is no fault {name:?}; there are {}", known.join(", "))
             })
     }

@@ -28,7 +28,7 @@ pub fn agent_frames(bytes: &[u8]) {
     let mut connection = Connection::new(cluster.params(replica), cluster.now);
     for line in rest.split(|byte| *byte == b'\n').take(MAX_FRAMES) {
         let Ok(text) = std::str::from_utf8(line) else {
-            connection.on_binary(cluster.now);
+            connection.on_binary(cluster.now, Time(cluster.now));
             continue;
         };
         if text.len() > MAX_FRAME || cluster.closed || !connection.wants_frames() {
