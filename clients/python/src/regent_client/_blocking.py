@@ -14,8 +14,9 @@ import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
+from . import _signals
 from ._agent import AsyncAgent
 from ._client import AsyncClient
 from ._commands import AsyncCommands
@@ -104,6 +105,10 @@ def _call(method: Callable[Concatenate[A, P], Awaitable[R]]) -> Callable[Concate
     return _converting(method, _run)
 
 
+def _direct(method: Callable[Concatenate[A, P], R]) -> Callable[Concatenate[_Wrapper[A], P], R]:
+    return _converting(method, lambda result: result)
+
+
 def _context(
     method: Callable[Concatenate[A, P], AbstractAsyncContextManager[R]], wrap: Callable[[R], S]
 ) -> Callable[Concatenate[_Wrapper[A], P], AbstractContextManager[S]]:
@@ -144,9 +149,14 @@ class Command(_Wrapper[AsyncCommand]):
 
     def __init__(self, inner: AsyncCommand) -> None:
         super().__init__(inner)
-        self.id, self.payload, self.sender, self.token = inner.id, inner.payload, inner.sender, inner.token
+        self.id = inner.id
+        self.payload = inner.payload
+        self.sender = inner.sender
+        self.token = inner.token
+        self.attempt = inner.attempt
 
     is_valid = _converting(AsyncCommand.is_valid, bool)
+    progress = _direct(AsyncCommand.progress)
     wait_invalid = _call(AsyncCommand.wait_invalid)
 
 
@@ -154,7 +164,7 @@ class Agent(_Wrapper[AsyncAgent]):
     """Counterpart of `AsyncAgent` whose handlers are plain functions. A command can run more than once."""
 
     def on(self, action: str) -> Callable[[H], H]:
-        """Decorates the handler of an action. It runs in a thread of its own, and may take five minutes.
+        """Decorates the handler of an action. One handler runs at a time, in a thread of its own.
 
         It returns the result: up to 512 KiB of JSON. An exception, or a result that is no JSON, fails the command.
         """
@@ -171,13 +181,20 @@ class Agent(_Wrapper[AsyncAgent]):
 
         return register
 
-    def run(self) -> NoReturn:
-        """Executes commands whenever this replica leads. Raises only what retries cannot solve."""
-        _run(self._inner.run())
+    def run(self) -> None:
+        """Executes commands whenever this replica leads, until `stop`. Raises only what retries cannot solve.
+
+        On the main thread, SIGTERM and SIGINT call `stop`, unless the program handles them. A second signal ends the
+        process.
+        """
+        with _signals.stopping_at(_signals.unhandled(), self.stop):
+            _run(self._inner.run())
+
+    stop = _direct(AsyncAgent.stop)
 
 
 def _in_thread(function: Callable[[], R]) -> Awaitable[R]:
-    """Unlike `asyncio.to_thread`, it has no limit that handlers of former terms could use up, and delays no exit."""
+    """Unlike `asyncio.to_thread`, it needs no thread of a shared pool, and delays no exit."""
     future: concurrent.futures.Future[R] = concurrent.futures.Future()
 
     def call() -> None:

@@ -37,14 +37,14 @@ def resolve(
     """Prefers arguments to variables, and variables to the stored context."""
     if urls is None:
         urls = os.environ.get("REGENT_URL") or None
-    nodes = [] if urls is None else _parse_urls(urls)
+    nodes = [] if urls is None else parse_urls(urls)
     if token is None:
         token = os.environ.get("REGENT_TOKEN") or None
     # A script that sets both must not depend on the file of the user who runs it.
     stored = {} if nodes and token is not None and not context else _stored_context(context, nodes)
     if token is None and stored.get("urls"):
         token = (stored.get("login") or {}).get("token")
-    nodes = nodes or _parse_urls(stored.get("urls") or DEFAULT_URL)
+    nodes = nodes or parse_urls(stored.get("urls") or DEFAULT_URL)
     ca, cert, key = (
         files[kind] or os.environ.get(f"REGENT_{kind.upper()}_FILE") or stored.get(f"{kind}File")
         for kind in ("ca", "cert", "key")
@@ -55,7 +55,7 @@ def resolve(
     return Config(nodes, token and token.strip(), tls)
 
 
-def _parse_urls(urls: str | Sequence[str]) -> list[str]:
+def parse_urls(urls: str | Sequence[str]) -> list[str]:
     nodes = []
     for text in filter(None, map(str.strip, urls.split(",") if isinstance(urls, str) else urls)):
         if "@" in text:

@@ -1,31 +1,66 @@
-"""Calls the handlers of an agent, and turns their outcomes into frames.
+"""The view of a handler on its command, and the state of one run.
 
-Invariant: within one term, each run of a command calls its handler once, however often it is delivered.
+Invariant: once `is_valid` has returned false, it stays false, and the run counts as given up.
 """
 
 import asyncio
 import contextlib
-import json
 import os
-import traceback
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from ._guard import Guard, boot_ms
 from ._leadership import MAX_SLEEP_MS
-from ._transport import log
 
-MAX_RESULT_BYTES = 512 << 10
-MAX_RESULT_DEPTH = 100
-# Characters of an error that are sent. The cluster stores no more.
-MAX_ERROR_CHARS = 2_000
+# Characters of a progress message that are sent. The cluster stores no more.
+MAX_PROGRESS_CHARS = 500
 
-# The type of a frame, and its payload.
-Frame = tuple[str, dict[str, Any]]
 Handler = Callable[["AsyncCommand"], Awaitable[Any]]
+# A command and the number of its run.
+RunKey = tuple[str, int]
 
-# Keeps the garbage collector from ending the handlers of former terms.
-_tasks: set[asyncio.Task[Frame]] = set()
+
+def key_of(frame: Mapping[str, Any]) -> RunKey:
+    return frame["commandId"], frame["run"]
+
+
+class Run:
+    """One run of a command in this process. The handler's thread sets only `gave_up` and the progress."""
+
+    def __init__(self, frame: Mapping[str, Any], guard: Guard, on_progress: Callable[[], None]) -> None:
+        self.key = key_of(frame)
+        # Token and attempt of the last hand-out to this process.
+        self.token: int = frame["token"]
+        self.attempt: int = frame.get("attempt", 1)
+        self.guard = guard
+        self.loop = asyncio.get_running_loop()
+        self.stop_requested = False
+        self.gave_up = False
+        # Set by a request to stop, and by the end of the term.
+        self.interrupted = asyncio.Event()
+        # Frame `complete` or `failed`, once the handler has ended.
+        self.outcome: bytes | None = None
+        self.is_outcome_sent = False
+        self._on_progress = on_progress
+        self._progress: dict[str, Any] = {}
+        self.has_unsent_progress = False
+
+    def request_stop(self) -> None:
+        self.stop_requested = True
+        self.interrupted.set()
+
+    def set_progress(self, progress: dict[str, Any]) -> None:
+        self._progress = progress
+        # A handler that reports in a tight loop wakes the event loop only once for each frame.
+        if not self.has_unsent_progress:
+            self.has_unsent_progress = True
+            with contextlib.suppress(RuntimeError):  # the event loop is closed
+                self.loop.call_soon_threadsafe(self._on_progress)
+
+    def take_progress(self) -> dict[str, Any]:
+        # In this order, a concurrent report is sent twice at worst, and never lost.
+        self.has_unsent_progress = False
+        return self._progress
 
 
 class AsyncCommand:
@@ -33,101 +68,52 @@ class AsyncCommand:
 
     `id` is the same whenever the command runs again, so it can serve as an idempotency key. `token` is the fencing
     token of this leader: pass it to the target of the action, which must reject a lower one than it has seen.
-    `payload` is the JSON from `sender`, or an empty dictionary.
+    `payload` is the JSON from `sender`, or an empty dictionary. `attempt` is 1 at first, and higher if an earlier
+    leader may have started the command.
     """
 
-    def __init__(self, frame: Mapping[str, Any], guard: Guard, term_ended: asyncio.Event) -> None:
+    def __init__(self, frame: Mapping[str, Any], run: Run) -> None:
         self.id: str = frame["commandId"]
         self.payload: Any = frame["payload"]
         self.sender: str | None = frame.get("sender")
-        self.token: int = frame["token"]
-        self._guard = guard
-        self._term_ended = term_ended
+        self.token = run.token
+        self.attempt = run.attempt
+        self._run = run
         self._pid = os.getpid()
 
     def is_valid(self) -> bool:
-        """Returns whether this replica still leads. Reads the clock, so it is correct even directly after a freeze.
+        """Returns false after a cancel, timeout or expiry, and once this replica no longer leads.
 
-        Once it is false, the result of the handler is discarded, and the command runs again.
+        A handler that gets false has given up: its command does not complete, whatever it returns. So do not ask after
+        the last action. The method reads the clock, so it is correct even directly after a freeze.
         """
-        return self._pid == os.getpid() and self._guard.is_valid(boot_ms())
+        run = self._run
+        if run.stop_requested or self._pid != os.getpid() or not run.guard.is_valid(boot_ms()):
+            run.gave_up = True
+        return not run.gave_up
 
     async def wait_invalid(self, timeout: float | None = None) -> bool:
-        """Waits until this replica no longer leads. Returns false if the timeout ends first."""
+        """Waits until `is_valid` is false; the handler has then given up. Returns false if the timeout ends first."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout):
                 while self.is_valid():
-                    remaining = min(self._guard.valid_until - boot_ms(), MAX_SLEEP_MS)
+                    remaining = min(self._run.guard.valid_until - boot_ms(), MAX_SLEEP_MS)
                     with contextlib.suppress(TimeoutError):
-                        await asyncio.wait_for(self._term_ended.wait(), remaining / 1000)
+                        async with asyncio.timeout(remaining / 1000):
+                            await self._run.interrupted.wait()
         return not self.is_valid()
 
+    def progress(self, message: str, percent: float | None = None) -> None:
+        """Shows the sender how far the command is. Never blocks, and any thread may call it.
 
-class Runs:
-    """Runs of one term."""
-
-    def __init__(self, handlers: Mapping[str, Handler], guard: Guard) -> None:
-        # Runs whose outcome has not been sent.
-        self.unreported: set[asyncio.Task[Frame]] = set()
-        self._handlers = handlers
-        self._guard = guard
-        self._ended = asyncio.Event()
-        # Runs that may be delivered again, by command and number of the run.
-        self._known: dict[tuple[str, int], asyncio.Task[Frame]] = {}
-
-    def start(self, frame: Mapping[str, Any]) -> None:
-        """Starts the handler of a command. If this run is known, only reports its outcome again."""
-        key = frame["commandId"], frame["run"]
-        if key not in self._known:
-            # The cluster sends a command only after the previous one has ended.
-            self._known = {other: task for other, task in self._known.items() if not task.done()}
-            self._known[key] = task = asyncio.create_task(self._call(frame))
-            _tasks.add(task)
-            task.add_done_callback(_tasks.discard)
-        self.unreported.add(self._known[key])
-
-    def end(self) -> None:
-        """Lets the handlers end by themselves: to cancel them would leave their work at an arbitrary point."""
-        self._guard.lost()
-        self._ended.set()
-
-    async def _call(self, frame: Mapping[str, Any]) -> Frame:
-        run = {"commandId": frame["commandId"], "run": frame["run"]}
-        handler = self._handlers.get(frame["action"])
-        if handler is None:
-            error = f"the agent has no action {frame['action']}; it has: {', '.join(sorted(self._handlers))}"
-            return "failed", {**run, "error": error}
-        try:
-            result = await handler(AsyncCommand(frame, self._guard, self._ended))
-            return "complete", {**run, "result": _checked(result)}
-        except _TooLargeError as reason:
-            # The handler has done its work. A node that does not know `omitted` stores the note.
-            return "complete", {**run, "omitted": str(reason), "result": {"omitted": str(reason)}}
-        except BaseException as exception:
-            log.warning("command %s failed", frame["commandId"], exc_info=True)
-            error = "".join(traceback.format_exception_only(exception)).strip()
-            return "failed", {**run, "error": error[:MAX_ERROR_CHARS].encode(errors="replace").decode()}
+        The cluster keeps the last report, with up to 500 characters. `percent` is limited to the range 0 to 100.
+        """
+        report: dict[str, Any] = {"message": printable(str(message), MAX_PROGRESS_CHARS)}
+        if percent is not None:
+            report["percent"] = min(100.0, max(0.0, float(percent)))
+        self._run.set_progress(report)
 
 
-class _TooLargeError(Exception):
-    """A result has too many bytes or levels."""
-
-
-def _checked(result: object) -> Any:
-    """Returns a copy of a result that the cluster can read and store, or raises the reason why it cannot."""
-    encoded = json.dumps(result, allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode()
-    if len(encoded) > MAX_RESULT_BYTES:
-        raise _TooLargeError(f"the result has {len(encoded)} bytes of JSON; the maximum is {MAX_RESULT_BYTES}")
-    copy = json.loads(encoded)
-    _check_values(copy, MAX_RESULT_DEPTH)
-    return copy
-
-
-def _check_values(value: object, levels: int) -> None:
-    if isinstance(value, int) and not -(1 << 63) <= value < 1 << 64:
-        raise ValueError("the result has an integer of more than 64 bits; return it as a string")
-    if isinstance(value, dict | list):
-        if levels == 0:
-            raise _TooLargeError(f"the result has more than {MAX_RESULT_DEPTH} levels of nesting")
-        for element in value.values() if isinstance(value, dict) else value:
-            _check_values(element, levels - 1)
+def printable(text: str, max_chars: int) -> str:
+    """Cuts a text, and replaces lone surrogates, which the cluster cannot read."""
+    return text[:max_chars].encode(errors="replace").decode()

@@ -6,6 +6,7 @@ were certainly not applied, if the request is idempotent, or if it carries an id
 
 import asyncio
 import contextlib
+import copy
 import ipaddress
 import json
 import logging
@@ -14,7 +15,7 @@ import secrets
 import socket
 import urllib.request
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, Self, TypeVar
 from urllib.parse import quote, urlencode
 
 import aiohttp
@@ -48,8 +49,29 @@ class Transport:
         # Index of the node that answered last.
         self.preferred = 0
         self._headers = {"Authorization": f"Bearer {config.token}"} if config.token else {}
-        self._options: list[dict[str, Any]] = [{"ssl": config.tls or True, "proxy": _proxy(u)} for u in self.urls]
+        self._tls = config.tls
+        self._options = self._options_of(self.urls)
         self._pools: dict[asyncio.AbstractEventLoop, tuple[_Pool, AsyncGenerator[_Pool, None]]] = {}
+
+    def _options_of(self, urls: list[str]) -> list[dict[str, Any]]:
+        return [{"ssl": self._tls or True, "proxy": _proxy(url)} for url in urls]
+
+    def with_urls(self, urls: list[str]) -> Self:
+        """Returns a transport to other nodes, which shares the connections of this one."""
+        other, preferred = copy.copy(self), self.urls[self.preferred]
+        other.urls = urls
+        other.preferred = urls.index(preferred) if preferred in urls else 0
+        other._options = self._options_of(urls)
+        return other
+
+    def without_token(self) -> Self:
+        other = copy.copy(self)
+        other._headers = {}
+        return other
+
+    def prefer_after(self, url: str) -> None:
+        if url in self.urls:
+            self.preferred = (self.urls.index(url) + 1) % len(self.urls)
 
     async def call(self, method: str, target: str, body: object = None, *, once: bool = False) -> Any:
         key = new_key() if method == "POST" else None
