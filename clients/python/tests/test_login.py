@@ -23,6 +23,14 @@ def contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "regent/contexts.json"
 
 
+def test_errors_name_a_join_token_and_a_missing_file(tmp_path: Path) -> None:
+    with pytest.raises(errors.ConfigError, match="this is a join token") as refusal:
+        Client("127.0.0.1:1", "regent-join-secret\n")
+    assert "secret" not in str(refusal.value)
+    with pytest.raises(errors.ConfigError, match=r"the CA file .*ca\.pem does not exist"):
+        Client("https://127.0.0.1:1", "token", ca_file=tmp_path / "ca.pem")
+
+
 def test_stored_token_reaches_only_its_own_nodes(contexts: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def found(urls: str | None = None, context: str | None = None) -> tuple[str, str | None]:
         config = resolve(urls, None, context, ca=None, cert=None, key=None)
@@ -108,8 +116,12 @@ async def test_login_of_the_command_line_works_over_mutual_tls(tmp_path: Path) -
             return False
 
         until(is_ready)
-        with pytest.raises(errors.Unreachable, match="ca_file"):
+        with pytest.raises(errors.Unreachable, match=r"no CA file is set.*ca_file"):
             Client(url, token).sessions.list()
+        other_ca = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=other -keyout other.key -out other.pem"
+        subprocess.run(other_ca.split(), check=True, cwd=tmp_path)
+        with pytest.raises(errors.Unreachable, match=r"the CA in .*other\.pem has not signed"):
+            Client(url, token, ca_file=tmp_path / "other.pem").sessions.list()
         with pytest.raises(errors.Unreachable):
             Client(url, token, ca_file=ca, timeout=0.5).sessions.list()
         admin.request("POST", "/users", {"username": "anna", "password": "password1", "role": "user"})

@@ -19,6 +19,7 @@ from yarl import URL
 from .errors import ConfigError
 
 DEFAULT_URL = "http://127.0.0.1:8000"
+JOIN_TOKEN_PREFIX = "regent-join-"
 LOOPBACK_NETWORKS = (ipaddress.ip_network("127.0.0.0/8"), ipaddress.ip_network("::1"))
 
 StrPath = str | os.PathLike[str]
@@ -29,6 +30,7 @@ class Config:
     urls: list[str]
     token: str | None = field(repr=False)
     tls: ssl.SSLContext | None
+    ca_file: StrPath | None
 
 
 def resolve(
@@ -44,6 +46,11 @@ def resolve(
     stored = {} if nodes and token is not None and not context else _stored_context(context, nodes)
     if token is None and stored.get("urls"):
         token = (stored.get("login") or {}).get("token")
+    if token and token.lstrip().startswith(JOIN_TOKEN_PREFIX):
+        raise ConfigError(
+            "this is a join token, which only adds a machine with `regent join`: "
+            "pass an API token from `regent token create`, or an agent's from `regent agent token`"
+        )
     nodes = nodes or parse_urls(stored.get("urls") or DEFAULT_URL)
     ca, cert, key = (
         files[kind] or os.environ.get(f"REGENT_{kind.upper()}_FILE") or stored.get(f"{kind}File")
@@ -52,7 +59,7 @@ def resolve(
     if ca or cert or key:
         _refuse_plain_text(nodes)
     tls = _tls(ca, cert, key) if any(node.startswith("https:") for node in nodes) else None
-    return Config(nodes, token and token.strip(), tls)
+    return Config(nodes, token and token.strip(), tls, ca)
 
 
 def parse_urls(urls: str | Sequence[str]) -> list[str]:
@@ -124,6 +131,9 @@ def _read_private(path: Path) -> dict[str, Any]:
 def _tls(ca: StrPath | None, cert: StrPath | None, key: StrPath | None) -> ssl.SSLContext:
     if bool(cert) != bool(key):
         raise ConfigError("a client certificate requires its key: set both cert_file and key_file, or neither")
+    for kind, file in {"CA": ca, "certificate": cert, "key": key}.items():
+        if file and not os.path.exists(file):
+            raise ConfigError(f"the {kind} file {file} does not exist")
     try:
         context = ssl.create_default_context(cafile=ca)
         if cert:

@@ -32,8 +32,13 @@ ATTEMPT_TIMEOUT = 6.0
 OPEN_TIMEOUT = 45.0
 MAX_ROUNDS_WITHOUT_CONNECTION = 4
 MAX_PROBLEM_BYTES = 1 << 20
+# Results of OpenSSL for a certificate that no trusted CA has signed: X509_V_ERR_UNABLE_TO_GET_ISSUER_CERT and others.
+UNKNOWN_ISSUER_CODES = (2, 7, 18, 19, 20, 21)
+# Each request in flight needs a connection, and a process often may have only 1,024 open files.
+MAX_SHORT_REQUESTS = 64
 
 T = TypeVar("T")
+Kind = Literal["read", "write", "once"]
 WebSocket = aiohttp.ClientWebSocketResponse
 log = logging.getLogger("regent_client")
 
@@ -50,6 +55,7 @@ class Transport:
         self.preferred = 0
         self._headers = {"Authorization": f"Bearer {config.token}"} if config.token else {}
         self._tls = config.tls
+        self._ca_file = config.ca_file
         self._options = self._options_of(self.urls)
         self._pools: dict[asyncio.AbstractEventLoop, tuple[_Pool, AsyncGenerator[_Pool, None]]] = {}
 
@@ -80,9 +86,9 @@ class Transport:
             "once" if once else "read" if method == "GET" else "write",
         )
 
-    async def retry(self, attempt: Callable[[int], Awaitable[T]], kind: Literal["read", "write", "once"]) -> T:
+    async def retry(self, attempt: Callable[[int], Awaitable[T]], kind: Kind, *, extra_time: float = 0) -> T:
         """Asks one node after the other until one succeeds, the error is permanent, or the timeout is over."""
-        deadline = now() + self.timeout
+        deadline = now() + self.timeout + extra_time
         maybe_applied, rounds_without_connection = False, 0
         answer: ApiError | None = None
         for delay in backoff():
@@ -171,8 +177,18 @@ class Transport:
                 yield
         except TimeoutError:
             raise Unreachable(f"{self.urls[node]} did not answer in time") from None
+        except aiohttp.ClientConnectorCertificateError as error:
+            raise NotConnected(f"{self.urls[node]}: {self._explain(error.certificate_error)}") from error
         except aiohttp.ClientError as error:
             raise Unreachable(f"the connection to {self.urls[node]} broke: {type(error).__name__}") from error
+
+    def _explain(self, rejection: Exception) -> str:
+        if getattr(rejection, "verify_code", None) not in UNKNOWN_ISSUER_CODES:
+            return f"the certificate of the node is not accepted: {getattr(rejection, 'verify_message', rejection)}"
+        remedy = "set ca_file or REGENT_CA_FILE to the cluster's ca.pem"
+        if self._ca_file:
+            return f"the CA in {self._ca_file} has not signed the certificate of the node; {remedy}"
+        return f"no CA file is set, and the CAs of this system have not signed the certificate of the node; {remedy}"
 
     async def _pool(self) -> "_Pool":
         loop = asyncio.get_running_loop()
@@ -184,6 +200,10 @@ class Transport:
             self._pools[loop] = await anext(owner), owner
         return self._pools[loop][0]
 
+    async def short_requests(self) -> asyncio.Semaphore:
+        """Returns the limit for requests that a caller may make by the thousand, and that a node answers at once."""
+        return (await self._pool()).short_requests
+
     async def close(self) -> None:
         if entry := self._pools.pop(asyncio.get_running_loop(), None):
             await entry[1].aclose()
@@ -193,6 +213,7 @@ class _Pool(NamedTuple):
     http: aiohttp.ClientSession
     # Never reuses a connection. If an idle one were broken, nothing would show that no program was started.
     websockets: aiohttp.ClientSession
+    short_requests: asyncio.Semaphore
 
 
 # Keeps the garbage collector from finalising a pool before its owner has closed it.
@@ -212,7 +233,7 @@ async def _own_pool() -> AsyncGenerator[_Pool, None]:
         )
 
     async with session(False) as http, session(True) as websockets:
-        pool = _Pool(http, websockets)
+        pool = _Pool(http, websockets, asyncio.Semaphore(MAX_SHORT_REQUESTS))
         _open_pools[pool] = asyncio.get_running_loop()
         try:
             yield pool
@@ -232,8 +253,8 @@ async def _classify(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerT
     node = str(request.url.origin())
     try:
         response = await send(request)
-    except aiohttp.ClientConnectorCertificateError as error:
-        raise NotConnected(f"{node}: {error.certificate_error}; set ca_file or REGENT_CA_FILE") from error
+    except aiohttp.ClientConnectorCertificateError:
+        raise  # the transport knows the CA file, and explains it
     except aiohttp.ClientHttpProxyError as error:  # its text contains the password of the proxy
         raise NotConnected(f"{node}: the proxy answered {error.status}; check HTTPS_PROXY and NO_PROXY") from None
     except aiohttp.ClientConnectorError as error:

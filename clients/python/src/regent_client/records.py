@@ -122,6 +122,27 @@ class HomeRecord(TypedDict):
     transfer: str | None
 
 
+class CommandProgress(TypedDict):
+    message: str
+    percent: float | None
+    at: str
+
+
+class StopRequest(TypedDict):
+    cause: str
+    at: str
+
+
+class CommandRun(TypedDict):
+    run: int
+    status: str
+    attempts: int
+    replica: str | None
+    error: str | None
+    sentAt: str | None
+    completedAt: str | None
+
+
 class CommandRecord(TypedDict):
     commandId: str
     agentId: str
@@ -139,6 +160,13 @@ class CommandRecord(TypedDict):
     completedAt: str | None
     result: Any
     trimmed: NotRequired[bool]
+    revision: NotRequired[int]
+    timeout: NotRequired[str | None]
+    maxAttempts: NotRequired[int | None]
+    replica: NotRequired[str | None]
+    progress: NotRequired[CommandProgress | None]
+    stopRequested: NotRequired[StopRequest | None]
+    runs: NotRequired[list[CommandRun]]
 
 
 class SecretRecord(TypedDict):
