@@ -11,9 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import PATIENCE, REGENT, Cluster, examples, proxy_to
+from cluster import PATIENCE, REGENT, Cluster, examples, proxy_to, until
 
 from regent_client import AsyncAgent, AsyncClient, AsyncCommand, Client, Command, errors
+from regent_client._members import Members
+from regent_client.records import CommandProgress
 
 GUIDE = "docs/build/agents.md"
 
@@ -61,7 +63,6 @@ async def test_bad_handler_fails_only_its_command(cluster: Cluster) -> None:
         "not JSON serializable": lambda: {1, 2},
         "not JSON compliant": lambda: float("nan"),
         "surrogates not allowed": lambda: "\ud800",
-        "more than 64 bits": lambda: 10**30,
         "KeyboardInterrupt": lambda: throw(KeyboardInterrupt()),
         "GeneratorExit": lambda: throw(GeneratorExit()),
         "Speechless": lambda: throw(Speechless()),
@@ -119,9 +120,13 @@ async def test_slow_handler_keeps_the_lease_and_runs_once_across_connections(clu
             assert await result == command.token and calls.empty()
 
 
-async def test_leader_that_is_cut_off_stops_before_its_command_runs_again(cluster: Cluster) -> None:
+async def test_leader_that_is_cut_off_stops_before_its_command_runs_again(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client, token = AsyncClient(cluster.urls, cluster.token), cluster.agent_token("cut")
     calls = asyncio.Queue[AsyncCommand]()
+    # Otherwise the first replica would find its way around the proxy.
+    monkeypatch.setattr(Members, "announce", lambda *_: None)
     async with proxy_to(cluster.urls[0]) as proxy:
         first, second = AsyncClient(proxy.url, token).agent("cut"), AsyncClient(cluster.urls, token).agent("cut")
 
@@ -145,6 +150,100 @@ async def test_leader_that_is_cut_off_stops_before_its_command_runs_again(cluste
             async with serving(second):
                 proxy.loses = "everything"
                 assert await result == [former.id, True, False]
+
+
+async def test_integers_of_any_size_survive(cluster: Cluster) -> None:
+    agent = Client(cluster.urls, cluster.agent_token("exact")).agent("exact", ttl=60)
+    agent.on("increment")(lambda command: command.payload + 1)
+    commands = AsyncClient(cluster.urls, cluster.token).commands
+    async with serving(agent._inner):
+        for number in (123456789012345678901, -(10**300), 10**1000):
+            assert await commands.send("exact", "increment", number) == number + 1
+
+
+async def test_record_says_how_a_request_to_stop_has_ended(cluster: Cluster) -> None:
+    agent = AsyncClient(cluster.urls, cluster.agent_token("stoppable")).agent("stoppable", ttl=60)
+    commands, started, may_end = AsyncClient(cluster.urls, cluster.token).commands, asyncio.Event(), asyncio.Event()
+
+    @agent.on("obey")
+    async def obey(command: AsyncCommand) -> None:
+        started.set()
+        await command.wait_invalid()
+
+    @agent.on("ignore")
+    async def ignore(command: AsyncCommand) -> str:
+        started.set()
+        await may_end.wait()
+        return "done"
+
+    async def start_and_cancel(action: str) -> str:
+        started.clear()
+        command_id = await commands.create("stoppable", action)
+        await started.wait()
+        record = await commands.cancel(command_id)
+        assert record["completedAt"] is None
+        assert record["stopRequested"] and record["stopRequested"]["cause"] == "cancel"
+        return command_id
+
+    async with serving(agent):
+        with pytest.raises(errors.ActionFailed) as cancelled:
+            await commands.wait(await start_and_cancel("obey"))
+        assert cancelled.value.record["status"] == "cancelled"
+
+        ignoring = await start_and_cancel("ignore")
+        may_end.set()
+        assert await commands.wait(ignoring) == "done"
+        with pytest.raises(errors.WrongState):
+            await commands.cancel(ignoring)
+
+        with pytest.raises(errors.ActionFailed) as timed_out:
+            await commands.send("stoppable", "obey", timeout=1, max_attempts=1)
+        record = timed_out.value.record
+        assert (record["status"], record["timeout"], record["maxAttempts"]) == ("failed", "1s", 1)
+        assert record["stopRequested"] and record["stopRequested"]["cause"] == "timeout"
+
+
+async def test_sender_sees_progress(cluster: Cluster) -> None:
+    agent, seen = Client(cluster.urls, cluster.agent_token("chatty")).agent("chatty", ttl=60), threading.Event()
+
+    @agent.on("copy")
+    def copy(command: Command) -> bool:
+        for percent in range(51):
+            command.progress("copying", percent)
+        return seen.wait(PATIENCE)
+
+    def on_progress(progress: CommandProgress) -> None:
+        if (progress["message"], progress["percent"]) == ("copying", 50):
+            seen.set()
+
+    async with serving(agent._inner):
+        assert await AsyncClient(cluster.urls, cluster.token).commands.send("chatty", "copy", on_progress=on_progress)
+
+
+async def test_two_thousand_concurrent_sends_complete(cluster: Cluster) -> None:
+    agent = AsyncClient(cluster.urls, cluster.agent_token("popular")).agent("popular", ttl=60)
+
+    @agent.on("echo")
+    async def echo(command: AsyncCommand) -> Any:
+        return command.payload["n"]
+
+    async with serving(agent), AsyncClient(cluster.urls, cluster.token) as client:
+        results = await asyncio.gather(*(client.commands.send("popular", "echo", {"n": n}) for n in range(2000)))
+    assert results == list(range(2000))
+
+
+async def test_agent_with_one_url_outlives_that_address(cluster: Cluster) -> None:
+    commands = AsyncClient(cluster.urls, cluster.token).commands
+    async with proxy_to(cluster.urls[0]) as proxy:
+        agent = Client(proxy.url, cluster.agent_token("learner")).agent("learner")
+        agent.on("ping")(lambda _: "pong")
+        async with serving(agent._inner):
+            assert await commands.send("learner", "ping") == "pong"
+            term = agent._inner._term
+            assert term
+            await asyncio.to_thread(until, lambda: len(term.members.transport.urls) > 1)
+            proxy.loses = "everything"
+            assert await commands.send("learner", "ping") == "pong"
 
 
 async def test_commands_for_an_offline_agent_expire_or_are_cancelled(cluster: Cluster) -> None:
