@@ -219,7 +219,7 @@ suite_agents() {
   REGENT_TEST_BINARY=$(realpath "${REGENT_TEST_BINARY:-target/debug/regent}")
   export REGENT_TEST_BINARY
   use_tools python
-  (cd clients/python && timeout --foreground -s INT 40m pytest -qs tests/agent_under_faults.py)
+  (cd clients/python && timeout --foreground -s INT 60m pytest -qs tests/{former_client,agent_under_faults,diary_under_faults}.py)
 }
 
 suite_openapi() {
