@@ -6,6 +6,7 @@ not hold a request, the client reads the command after a pause instead.
 
 import asyncio
 import contextlib
+import random
 from collections.abc import Callable
 from typing import Any
 
@@ -20,6 +21,8 @@ MAX_WAITING_REQUESTS = 128
 # Bounds of the pause after a request that the node has not held.
 INITIAL_PAUSE = 0.05
 MAX_PAUSE = 2.0
+# Pauses grow so that all callers together read about this often. More reads would slow the commands that they wait for.
+READS_PER_SECOND = 50
 
 OnProgress = Callable[[CommandProgress], object]
 
@@ -30,6 +33,8 @@ class AsyncCommands:
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._waiting_requests = 0
+        # Event and loop of each caller that pauses, oldest first.
+        self._paused: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
 
     async def send(
         self,
@@ -98,13 +103,17 @@ class AsyncCommands:
 
     async def _follow(self, record: CommandRecord, on_progress: OnProgress | None) -> Any:
         reported = None
+        was_answered_early = False
         pauses = backoff(INITIAL_PAUSE, MAX_PAUSE)
         while True:
             if on_progress and (progress := record.get("progress")) and progress != reported:
                 reported = progress
                 on_progress(progress)
             if record["completedAt"] is not None:
+                self._end_oldest_pause()
                 return _result(record)
+            if was_answered_early or self._waiting_requests >= MAX_WAITING_REQUESTS:
+                await self._pause(next(pauses))
 
             command_id, asked_at = record["commandId"], now()
             revision = record.get("revision") if on_progress else None
@@ -116,9 +125,23 @@ class AsyncCommands:
             has_news = record["completedAt"] is not None or (
                 revision is not None and record.get("revision", 0) > revision
             )
-            was_held = now() - asked_at >= WAIT_SECONDS
-            if not has_news and not was_held:
-                await asyncio.sleep(next(pauses))
+            was_answered_early = not has_news and now() - asked_at < WAIT_SECONDS
+
+    async def _pause(self, seconds: float) -> None:
+        seconds += random.uniform(0, 2) * len(self._paused) / READS_PER_SECOND
+        ended = asyncio.Event()
+        self._paused[ended] = asyncio.get_running_loop()
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    await ended.wait()
+        finally:
+            self._paused.pop(ended, None)
+
+    def _end_oldest_pause(self) -> None:
+        """Lets the next caller take the place of one whose command has ended."""
+        if ended := next(iter(self._paused), None):
+            self._paused.pop(ended).call_soon_threadsafe(ended.set)
 
     async def _request(
         self, method: str, target: str, body: object = None, *, waits: bool, changed_after: int | None = None
