@@ -72,6 +72,13 @@ bench-nats *ARGS:
     nats=$(benches/install.sh nats) && PATH="$nats:$PATH" \
         cargo run --release --locked --manifest-path benches/load/Cargo.toml -- --commands {{ARGS}}
 
+# Compare commands of the Python client with the same queue through nats-py.
+bench-nats-python *ARGS:
+    cargo build --release --locked
+    tests/support/install.sh nats_py
+    nats=$(benches/install.sh nats) && target/tools/nats_py/venv/bin/python benches/nats_python.py \
+        --regent target/release/regent --nats "$nats/nats-server" {{ARGS}}
+
 # Compare Nomad and Regent on this machine: starts, memory, restarts and a lost machine; needs root and busybox-static.
 bench-nomad *ARGS:
     cargo build --release --locked

@@ -29,7 +29,10 @@ install_tools() {
       install_tools docker
       install_tools cluster
       ;;
-    agents) install_tools python ;;
+    agents)
+      from_apt git
+      install_tools python
+      ;;
     bench) from_apt bubblewrap busybox-static etcd-server nginx slirp4netns socat ;;
     consensus) ;;
     console)
@@ -169,6 +172,9 @@ install_tools() {
       # Kubelets from 1.35 on refuse machines with cgroup v1 by default.
       from_conda kubernetes-{client,node,server}=1.34
       ;;
+
+    # Benchmarks.
+    nats_py) manifest=clients/python/pyproject.toml from_pip --editable clients/python 'nats-py==2.16.*' ;;
     *) die "unknown name $1; tests/suites/run.sh --list prints the suites" ;;
   esac
 }
