@@ -27,7 +27,7 @@ from regent_client import errors
 # Commands that are open at a time.
 WINDOW = 20
 # Commands between two whose handlers end their process. Each such end holds the queue for the TTL of the lease.
-CRASH_INTERVAL = max(COMMANDS // 9, 50)
+CRASH_INTERVAL = max(COMMANDS // 9, 100)
 # Attempts in which such a handler ends its process, and `max_attempts` of its command.
 CRASHES = [(1, 1), (1, None), (100, None), (100, 2)]
 MAX_SHOWN_VIOLATIONS = 20

@@ -7,6 +7,7 @@ were certainly not applied, if the request is idempotent, or if it carries an id
 import asyncio
 import contextlib
 import copy
+import functools
 import ipaddress
 import json
 import logging
@@ -15,7 +16,7 @@ import secrets
 import socket
 import urllib.request
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
-from typing import Any, Literal, NamedTuple, Self, TypeVar
+from typing import Any, Literal, NamedTuple, NoReturn, Self, TypeVar
 from urllib.parse import quote, urlencode
 
 import aiohttp
@@ -36,11 +37,15 @@ MAX_PROBLEM_BYTES = 1 << 20
 UNKNOWN_ISSUER_CODES = (2, 7, 18, 19, 20, 21)
 # Each request in flight needs a connection, and a process often may have only 1,024 open files.
 MAX_SHORT_REQUESTS = 64
+# Senders use the same few URLs for each command.
+MAX_CACHED_URLS = 256
 
 T = TypeVar("T")
 Kind = Literal["read", "write", "once"]
 WebSocket = aiohttp.ClientWebSocketResponse
 log = logging.getLogger("regent_client")
+_to_ascii_json = json.JSONEncoder(separators=(",", ":")).encode
+_to_unicode_json = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
 
 
 class NotConnected(Unreachable):
@@ -134,10 +139,23 @@ class Transport:
         return [(self.preferred + offset) % len(self.urls) for offset in range(len(self.urls))]
 
     async def attempt(self, node: int, method: str, target: str, body: object, key: str | None, timeout: float) -> Any:
-        async with self._exchange(node, timeout):
-            headers = {"Idempotency-Key": key} if key else {}
-            async with await self.open(node, method, target, None, headers, json=body) as response:
+        headers = dict(self._headers)
+        if key:
+            headers["Idempotency-Key"] = key
+        data = None
+        if body is not None:
+            headers["Content-Type"] = "application/json"
+            data = to_json(body)
+        # Not `open` and `_exchange`: their layers would add a tenth to the processor time of a command.
+        try:
+            url, http = _url(self.urls[node], target), (await self._pool()).http
+            async with (
+                asyncio.timeout(timeout),
+                http.request(method, url, headers=headers, data=data, **self._options[node]) as response,
+            ):
                 content = await response.read()
+        except (TimeoutError, aiohttp.ClientError) as error:
+            self._raise_unreachable(node, error)
         try:
             return json.loads(content) if content else None
         except ValueError:
@@ -148,7 +166,7 @@ class Transport:
     ) -> aiohttp.ClientResponse:
         """Returns a successful response before its body is read."""
         async with self._exchange(node, timeout):
-            url, http = URL(self.urls[node] + target, encoded=True), (await self._pool()).http
+            url, http = _url(self.urls[node], target), (await self._pool()).http
             return await http.request(method, url, headers={**self._headers, **headers}, **self._options[node], **body)
 
     async def download(self, target: str, headers: Mapping[str, str] | None = None) -> aiohttp.ClientResponse:
@@ -162,7 +180,7 @@ class Transport:
     ) -> WebSocket:
         async with self._exchange(node, timeout):
             websocket: WebSocket = await (await self._pool()).websockets.ws_connect(
-                URL(self.urls[node] + target, encoded=True),
+                _url(self.urls[node], target),
                 headers=self._headers,
                 timeout=aiohttp.ClientWSTimeout(ws_receive=silence, ws_close=None),
                 autoping=autoping,
@@ -175,12 +193,15 @@ class Transport:
         try:
             async with asyncio.timeout(timeout):
                 yield
-        except TimeoutError:
+        except (TimeoutError, aiohttp.ClientError) as error:
+            self._raise_unreachable(node, error)
+
+    def _raise_unreachable(self, node: int, error: Exception) -> NoReturn:
+        if isinstance(error, TimeoutError):
             raise Unreachable(f"{self.urls[node]} did not answer in time") from None
-        except aiohttp.ClientConnectorCertificateError as error:
+        if isinstance(error, aiohttp.ClientConnectorCertificateError):
             raise NotConnected(f"{self.urls[node]}: {self._explain(error.certificate_error)}") from error
-        except aiohttp.ClientError as error:
-            raise Unreachable(f"the connection to {self.urls[node]} broke: {type(error).__name__}") from error
+        raise Unreachable(f"the connection to {self.urls[node]} broke: {type(error).__name__}") from error
 
     def _explain(self, rejection: Exception) -> str:
         if getattr(rejection, "verify_code", None) not in UNKNOWN_ISSUER_CODES:
@@ -229,7 +250,6 @@ async def _own_pool() -> AsyncGenerator[_Pool, None]:
             timeout=aiohttp.ClientTimeout(connect=CONNECT_TIMEOUT),
             cookie_jar=aiohttp.DummyCookieJar(),
             middlewares=[_classify],
-            json_serialize=to_json,
         )
 
     async with session(False) as http, session(True) as websockets:
@@ -250,7 +270,7 @@ async def close_all_pools() -> None:
 
 async def _classify(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
     """Raises the errors of this package, so that aiohttp neither repeats a request nor follows a redirect."""
-    node = str(request.url.origin())
+    node = request.url.origin()
     try:
         response = await send(request)
     except aiohttp.ClientConnectorCertificateError:
@@ -269,7 +289,7 @@ async def _classify(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerT
         body = b""
         while len(body) < MAX_PROBLEM_BYTES and (chunk := await response.content.readany()):
             body += chunk
-    raise errors._from_response(node, response.status, body)
+    raise errors._from_response(str(node), response.status, body)
 
 
 def is_retryable(error: RegentError) -> bool:
@@ -299,8 +319,18 @@ def route(*segments: str, **query: object) -> str:
     if invalid := {"", ".", ".."}.intersection(segments):
         raise ValueError(f"{invalid.pop()!r} is not a valid name")
     given = {k: "true" if v is True else v for k, v in query.items() if v is not None and v is not False}
-    path = "/".join(["/api/v1", *(quote(segment, safe="") for segment in segments)])
+    path = _path(segments)
     return f"{path}?{urlencode(given, doseq=True)}" if given else path
+
+
+@functools.lru_cache(MAX_CACHED_URLS)
+def _path(segments: tuple[str, ...]) -> str:
+    return "/".join(["/api/v1", *(quote(segment, safe="") for segment in segments)])
+
+
+@functools.lru_cache(MAX_CACHED_URLS)
+def _url(node: str, target: str) -> URL:
+    return URL(node + target, encoded=True)
 
 
 def backoff(initial: float = 0.05, maximum: float = 1.0) -> Iterator[float]:
@@ -310,9 +340,13 @@ def backoff(initial: float = 0.05, maximum: float = 1.0) -> Iterator[float]:
         initial = min(initial * 2, maximum)
 
 
-def to_json(value: object) -> str:
+def to_json(value: object) -> bytes:
     """Returns the shortest JSON, because the limits of payloads and results count the text as it is sent."""
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode(errors="backslashreplace").decode()
+    # The encoder for ASCII takes half the time, and its text is as short unless it has an escape.
+    text = _to_ascii_json(value)
+    if "\\" in text and "\\u" in text:
+        text = _to_unicode_json(value)
+    return text.encode(errors="backslashreplace")
 
 
 def new_key() -> str:
