@@ -229,7 +229,7 @@ async def test_two_thousand_concurrent_sends_complete(cluster: Cluster) -> None:
         timeout.reschedule(asyncio.get_running_loop().time() + PATIENCE)
         return command.payload["n"]
 
-    async with serving(agent) as timeout, AsyncClient(cluster.urls, cluster.token) as client:
+    async with serving(agent) as timeout, AsyncClient(cluster.urls, cluster.token, timeout=PATIENCE) as client:
         results = await asyncio.gather(*(client.commands.send("popular", "echo", {"n": n}) for n in range(2000)))
     assert results == list(range(2000))
 

@@ -11,8 +11,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer as Server
 from cluster import PATIENCE
 
-from regent_client import AsyncClient, _commands, errors
-from regent_client._transport import MAX_SHORT_REQUESTS
+from regent_client import AsyncClient, _commands, _transport, errors
 from regent_client.records import CommandProgress
 
 OPEN = {"commandId": "c", "status": "sent", "completedAt": None, "revision": 1}
@@ -37,7 +36,7 @@ async def serving(answer: Callable[[web.Request], Awaitable[web.Response]]) -> A
     async with (
         Server(application, handler_cancellation=True) as one,
         Server(application, handler_cancellation=True) as two,
-        AsyncClient([f"127.0.0.1:{one.port}", f"127.0.0.1:{two.port}"], "token") as client,
+        AsyncClient([f"127.0.0.1:{one.port}", f"127.0.0.1:{two.port}"], "token", timeout=PATIENCE) as client,
         asyncio.timeout(PATIENCE),
     ):
         yield client
@@ -111,7 +110,10 @@ async def test_each_progress_is_reported_once() -> None:
     assert [request.line for request in requests] == ["POST"] + [f"GET wait=5s&changedAfter={n}" for n in (1, 2, 3)]
 
 
-async def test_many_sends_need_few_connections() -> None:
+async def test_many_sends_need_few_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+    # On a busy machine, attempts would time out, and open further connections.
+    monkeypatch.setattr(_transport, "CONNECT_TIMEOUT", PATIENCE)
+    monkeypatch.setattr(_commands, "ATTEMPT_TIMEOUT", PATIENCE)
     sends, keys, peers, all_created = 500, set(), set(), asyncio.Event()
 
     async def answer(request: web.Request) -> web.Response:
@@ -126,4 +128,4 @@ async def test_many_sends_need_few_connections() -> None:
 
     async with serving(answer) as client:
         assert await asyncio.gather(*(client.commands.send("a", "work") for _ in range(sends))) == [7] * sends
-    assert len(peers) <= _commands.MAX_WAITING_REQUESTS + MAX_SHORT_REQUESTS
+    assert len(peers) <= _commands.MAX_WAITING_REQUESTS + _transport.MAX_SHORT_REQUESTS
