@@ -30,6 +30,7 @@ async def send_all(bed: faults.Testbed) -> list[int]:
     commands = bed.client.commands
 
     async def send_batch() -> list[str]:
+        bed.sent += BATCH
         return [await commands.create("ledger", "book", {"amount": 1}, max_attempts=MAX_ATTEMPTS) for _ in range(BATCH)]
 
     results, queued = [], await send_batch()

@@ -126,6 +126,7 @@ class Sender:
                     max_attempts=plan.max_attempts,
                 )
                 sent.append(tasks.create_task(self._follow(plan, command_id)))
+                self._bed.sent += 1
         return [task.result() for task in sent]
 
     async def _follow(self, plan: Plan, command_id: str) -> Sent:

@@ -62,7 +62,8 @@ class Testbed:
         self.agent = agent
         self.random = random.Random(SEED)
         self.network = Network(stack)
-        # Commands that have completed. The sender counts them.
+        # The sender counts its commands, and those that have completed.
+        self.sent = 0
         self.completed = 0
         self.caused = collections.Counter[str]()
         # Whether the faults are over, so that the sender may end.
@@ -152,10 +153,10 @@ class Testbed:
             await asyncio.sleep(0.05)
 
     async def cause(self, faults: Sequence[Fault]) -> None:
-        """Causes faults in turn until enough commands have completed, and each fault has happened."""
+        """Causes faults in turn until enough commands were sent, and each fault has happened."""
         for number, fault in enumerate(itertools.cycle(faults)):
             await self.progress(self.random.randint(PROGRESS, PROGRESS + COMMANDS // 50))
-            if self.completed >= COMMANDS and number >= len(faults):
+            if self.sent >= COMMANDS and number >= len(faults):
                 break
             with (self.folder / "faults.log").open("a") as log:
                 print(datetime.datetime.now(datetime.UTC), fault.__name__, file=log)
