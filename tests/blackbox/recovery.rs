@@ -251,7 +251,7 @@ async fn restored_cluster_never_reuses_tokens_and_delays_leases() {
         .ok(200);
     assert_eq!(
         (&command["status"], &command["error"]),
-        (&json!("failed"), &json!("restored"))
+        (&json!("failed"), &json!("restored; it may have run"))
     );
     assert_eq!(api.get("leases").await.ok(200)["leases"], json!([]));
     let cluster = api.get("cluster").await.ok(200);
