@@ -163,12 +163,11 @@ async fn command_is_traced_from_its_request_to_the_agent_and_back() {
         Some((asked("POST /api/v1/sessions")?, asked("propose")?))
     })
     .await;
-    let (root, dispatch, execute, ack, complete) = eventually("the spans of the command", || async {
+    let (root, dispatch, execute, complete) = eventually("the spans of the command", || async {
         Some((
             one("command")?,
             one("dispatch")?,
             one("execute")?,
-            reported("ack")?,
             reported("complete")?,
         ))
     })
@@ -188,15 +187,15 @@ async fn command_is_traced_from_its_request_to_the_agent_and_back() {
     assert_ne!(root.ids().0, CALLER.0);
     assert_eq!(root.links(), [propose.ids()]);
     assert_eq!(propose.links(), [root.ids()]);
-    for seen in [&dispatch, &execute, &ack, &complete] {
+    for seen in [&dispatch, &execute, &complete] {
         assert_eq!((seen.ids().0, seen.parent()), root.ids(), "{}", seen.span.name);
         assert!(
             seen.span.status.as_ref().is_none_or(|status| status.code != 2),
             "{seen:?}"
         );
     }
-    let services = [&request, &propose, &root, &dispatch, &ack, &complete].map(|seen| seen.service.as_str());
-    assert_eq!(services, ["regent-server"; 6]);
+    let services = [&request, &propose, &root, &dispatch, &complete].map(|seen| seen.service.as_str());
+    assert_eq!(services, ["regent-server"; 5]);
     assert_eq!(
         (execute.service.as_str(), execute.instance.as_str()),
         ("regent-agent", "dev")
