@@ -71,6 +71,13 @@ async def test_send_is_one_request_with_only_the_fields_that_are_set() -> None:
     assert requests[1].body == {"action": "work", "payload": 0, **limits}
 
 
+@pytest.mark.parametrize("seconds", ["10s", -1, 0, float("inf"), float("nan")])
+async def test_bad_duration_names_its_argument(seconds: Any) -> None:
+    async with scripted() as (client, _):
+        with pytest.raises(ValueError, match="timeout must be a positive number of seconds"):
+            await client.commands.send("a", "work", timeout=seconds)
+
+
 async def test_waiting_survives_a_frozen_node_and_an_election(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_commands, "WAIT_SECONDS", 0)
     monkeypatch.setattr(_commands, "ATTEMPT_TIMEOUT", 2)

@@ -59,7 +59,7 @@ pub enum Error {
         "command {} ended as {}: {}",
         .0.command_id,
         .0.status.as_str(),
-        .0.error.as_deref().unwrap_or("the agent did not acknowledge it in time")
+        .0.error.as_deref().unwrap_or("it did not start in time")
     )]
     CommandFailed(Box<Command>),
     /// A command has completed, but the cluster does not have its result.

@@ -200,6 +200,19 @@ async fn sender_sees_progress_and_ctrl_c_leaves_the_command() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn sender_sees_the_progress_that_arrives_with_the_outcome() {
+    let dev = Dev::single();
+    let mut replica = Replica::start(client_of_agent(&dev).await);
+    let mut cli = Cli::start(&dev, &["command", "send", "own", "work", "--wait"]);
+    let call = replica.called().await;
+    call.command.progress("first host", None);
+    call.command.progress("last host", None);
+    drop(call);
+    cli.expect("regent: last host");
+    assert_eq!(cli.exit_code().await, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn orderly_stop_repeats_nothing_and_hands_over() {
     let dev = Dev::single();
     let client = client_of_agent(&dev).await;

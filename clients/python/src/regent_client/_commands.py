@@ -6,6 +6,7 @@ not hold a request, the client reads the command after a pause instead.
 
 import asyncio
 import contextlib
+import math
 import random
 from collections.abc import Callable
 from typing import Any
@@ -71,7 +72,7 @@ class AsyncCommands:
         """Queues a command, and returns its id. `payload` is up to 512 KiB of JSON.
 
         The command waits for its turn without a limit, or for `expires_in` seconds. Its handler is asked to stop
-        `timeout` seconds after the first start. If leaders fail, up to `max_attempts` of them start it: 3 by default,
+        `timeout` seconds after the first hand-out. If leaders fail, up to `max_attempts` of them start it: 3 by default,
         and 1 means at most once.
         """
         body = _body(action, payload, session, expires_in, timeout, max_attempts)
@@ -188,15 +189,19 @@ def _body(
         "action": action,
         "payload": payload,
         "sessionId": session,
-        "expiresIn": _duration(expires_in),
-        "timeout": _duration(timeout),
+        "expiresIn": _duration("expires_in", expires_in),
+        "timeout": _duration("timeout", timeout),
         "maxAttempts": max_attempts,
     }
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def _duration(seconds: float | None) -> str | None:
-    return None if seconds is None else f"{round(seconds * 1000)}ms"
+def _duration(argument: str, seconds: float | None) -> str | None:
+    if seconds is None:
+        return None
+    if isinstance(seconds, str) or not 0 < seconds < math.inf:
+        raise ValueError(f"{argument} must be a positive number of seconds, not {seconds!r}")
+    return f"{round(seconds * 1000)}ms"
 
 
 def _result(record: CommandRecord) -> Any:

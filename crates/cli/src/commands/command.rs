@@ -54,7 +54,7 @@ pub(crate) enum Command {
         #[arg(long, value_name = "DURATION")]
         expires_in: Option<HumanDuration>,
     },
-    /// List commands, oldest first.
+    /// List commands in the order in which they were queued.
     List {
         /// Show only commands for this agent.
         #[arg(long, value_name = "ID")]

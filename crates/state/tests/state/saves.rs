@@ -218,6 +218,9 @@ impl Model {
         }
         // A stop that a restore has failed is repeated after its timeout.
         self.step("advance 10m");
+        // A command that got no answer in that time is sent again after a backoff.
+        self.step("timers");
+        self.step("advance 1m");
         for _ in 0..40 {
             self.revive();
             self.step("timers");

@@ -51,12 +51,12 @@ impl Reports {
         let client = run.cluster.client(0);
         let mut agents = Vec::new();
         for name in AGENTS {
-            let register = serde_json::from_value(json!({ "agentId": name, "platform": "test" })).unwrap();
+            // The capacity prevents the cluster from placing sessions on the agent.
+            let register = json!({ "agentId": name, "platform": "test", "capacity": { "maxSessions": 0 } });
+            let register = serde_json::from_value(register).unwrap();
             let token = eventually("an agent of the reports", || async {
                 client.register_agent(&register).await.ok()?;
-                // Prevents the cluster from placing sessions on the agent.
                 let id = AgentId::new(name).unwrap();
-                client.cordon_agent(&id).await.ok()?;
                 client.create_agent_token(&id).await.ok()?.token
             })
             .await;

@@ -14,7 +14,7 @@ use regent_types::json_text::JsonText;
 use super::show;
 use crate::{Interrupted, output};
 
-/// Time that the first request waits. A shorter command needs no other request, and causes no message.
+/// Time that the first request waits. A shorter command needs no other request.
 const FIRST_WAIT: Duration = Duration::from_secs(1);
 /// Time that the first request has after Ctrl-C. Its response contains the id.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -62,21 +62,27 @@ pub(super) async fn send(
 /// Prints each new fact about a command until it has ended.
 async fn follow(client: &Client, command: &mut FollowedCommand) -> anyhow::Result<()> {
     let mut shown = Vec::new();
-    while !command.record().status.is_final() {
+    loop {
         let lines = facts(client, command.record()).await;
         for line in lines.iter().filter(|line| !shown.contains(*line)) {
             output::note(line);
         }
+        if command.record().status.is_final() {
+            return Ok(());
+        }
         shown = lines;
         command.changed().await?;
     }
-    Ok(())
 }
 
 async fn facts(client: &Client, command: &Command) -> Vec<String> {
     let id = &command.command_id;
     if command.status == CommandStatus::Pending {
         return vec![format!("command {id} waits {}", obstacle(client, command).await)];
+    }
+    if command.status.is_final() {
+        // The last progress can arrive with the outcome, and tells where a handler has failed.
+        return command.progress.iter().map(show::progress).collect();
     }
     let mut lines = Vec::new();
     if command.attempts > 1 {

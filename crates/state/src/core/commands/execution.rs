@@ -164,7 +164,7 @@ pub(super) fn lose_if_orphaned(txn: &mut Txn<'_>, command: &Arc<Command>) -> Arc
         Some(stop) => format!("{}, and {lost}", describe_stop(command, stop.cause)),
         None if !has_attempts_left(&next) => format!("{lost} ({attempt})"),
         None => {
-            next.last_error = Some(format!("{lost}; it waits for its next attempt").into());
+            next.last_error = Some(format!("{lost} ({attempt})").into());
             return txn.put_with_reason(EventKind::CommandStatus, next, &lost);
         }
     };
