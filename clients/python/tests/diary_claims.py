@@ -38,7 +38,7 @@ class Sent:
     max_attempts: int | None
     has_timeout: bool
     has_expiry: bool
-    # Answer to its cancel: "ended" at once, stop "requested", or "refused".
+    # Answer to its cancel: "ended" immediately, stop "requested", or "refused".
     cancel: str | None
     runs: list[Run] = field(default_factory=list)
 
@@ -71,7 +71,7 @@ class History:
 
     def violations(self) -> Iterator[str]:
         for first, second in self.overlaps:
-            yield f"a process ran two handlers at once: {first}, {second}"
+            yield f"a process ran two handlers at a time: {first}, {second}"
         for command in self.commands:
             for violation in itertools.chain(_check_status(command), _check_attempts(command)):
                 yield f"{violation}: {command}"

@@ -45,7 +45,7 @@ class Plan:
     max_attempts: int | None = None
     timeout: float | None = None
     expires_in: float | None = None
-    # Number of the command whose start triggers the cancel. -1 cancels at once.
+    # Number of the command whose start triggers the cancel. -1 cancels immediately.
     cancel_at: int | None = None
     cancel_delay: float = 0
 

@@ -96,7 +96,9 @@ impl CustomAgent {
             .map_err(|error| Error::Configuration(format!("cannot receive signals: {error}")))?;
         let second_signal = async {
             signals.next().await;
-            tracing::info!("stopping after the running command; a second signal ends the process at once");
+            tracing::info!(
+                "stopping after the running command; a second signal ends the process immediately"
+            );
             self.stop();
             signals.next().await
         };
@@ -143,7 +145,7 @@ impl CustomAgent {
     }
 
     /// Begins an orderly stop, which is final. The agent starts no further command, reports the running one when its handler has
-    /// returned, and releases its lease, so that a standby takes over at once. Then [`run`](Self::run) returns.
+    /// returned, and releases its lease, so that a standby takes over immediately. Then [`run`](Self::run) returns.
     pub fn stop(&self) {
         self.settings.is_stopping.send_replace(true);
     }

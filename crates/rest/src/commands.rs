@@ -93,7 +93,7 @@ pub(super) struct GetQuery {
     consistency: Consistency,
     /// Minimum revision to read, such as the `X-Regent-Index` of an earlier response.
     min_index: Option<Revision>,
-    /// Answer when the command has ended, but after this time at the latest: up to `5m` [default: at once]. Check `status` in
+    /// Answer when the command has ended, but after this time at the latest: up to `5m` [default: immediately]. Check `status` in
     /// the response.
     #[param(value_type = Option<String>, example = "30s")]
     wait: Option<HumanDuration>,
@@ -156,7 +156,7 @@ pub(super) async fn get(
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct SendQuery {
-    /// Answer when the command has ended, but after this time at the latest: up to `5m` [default: at once]. Check `status` in
+    /// Answer when the command has ended, but after this time at the latest: up to `5m` [default: immediately]. Check `status` in
     /// the response. To wait again, repeat the request with the same `Idempotency-Key`.
     #[param(value_type = Option<String>, example = "30s")]
     wait: Option<HumanDuration>,
@@ -246,7 +246,7 @@ fn check_command(body: &api::CreateCommand, payload: &str) -> Result<()> {
 
 /// Cancel a command
 ///
-/// A command that is not handed out ends at once. For a custom action that is, this only asks the agent to stop: the response has
+/// A command that is not handed out ends immediately. For a custom action that is, this only asks the agent to stop: the response has
 /// `stopRequested`, and the command can still complete. Answers 409 if the command has ended, or is an acknowledged action of a session.
 /// Requires its sender, or an operator.
 #[utoipa::path(post, path = "/api/v1/commands/{id}/cancel", tag = "commands", operation_id = "cancelCommand",

@@ -49,7 +49,7 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Time after its last message at which a stream that has left out events reports its position.
 const POSITION_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of left-out events after which it does that at once. A small part of those that a node keeps.
+/// Number of left-out events after which it does that immediately. A small part of those that a node keeps.
 const MAX_UNREPORTED: usize = 1_000;
 /// Interval at which the caller's token is validated on an idle stream.
 const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(5);

@@ -61,7 +61,7 @@ class AsyncAgent:
         """Registers the agent if necessary, and executes commands whenever this replica leads, until `stop`.
 
         Reconnects while no node answers. Raises only what retries cannot solve, such as `Unauthenticated`. Takes no
-        signal. Cancelling it ends the leadership without a report, and leaves a running handler to end by itself.
+        signal. Cancelling it ends the leadership without a report, and leaves a running handler to finish.
         """
         if self._is_running:
             raise RuntimeError(f"agent {self._id} already runs; create another one for a second replica")

@@ -36,7 +36,7 @@ PING_TIMEOUT_PART = 4
 PROGRESS_INTERVAL_MS = 100
 # Commands that wait for the running handler: one for each queue. The node repeats those that the agent drops.
 MAX_WAITING = 256
-# Unwritten frames at which a node counts as not reading. Each waiting command can add two at once.
+# Unwritten frames at which a node counts as not reading. Each waiting command can add two.
 MAX_UNWRITTEN = 4 * MAX_WAITING
 
 

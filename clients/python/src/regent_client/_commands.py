@@ -72,8 +72,8 @@ class AsyncCommands:
         """Queues a command, and returns its id. `payload` is up to 512 KiB of JSON.
 
         The command waits for its turn without a limit, or for `expires_in` seconds. Its handler is asked to stop
-        `timeout` seconds after the first hand-out. If leaders fail, up to `max_attempts` of them start it: 3 by default,
-        and 1 means at most once.
+        `timeout` seconds after the first hand-out. If leaders fail, up to `max_attempts` of them start it: 3 by
+        default, and 1 means at most once.
         """
         body = _body(action, payload, session, expires_in, timeout, max_attempts)
         return (await self._request("POST", route("agents", agent, "commands"), body, waits=False))["commandId"]

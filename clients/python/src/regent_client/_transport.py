@@ -222,7 +222,7 @@ class Transport:
         return self._pools[loop][0]
 
     async def short_requests(self) -> asyncio.Semaphore:
-        """Returns the limit for requests that a caller may make by the thousand, and that a node answers at once."""
+        """Returns the limit for requests that callers may make by the thousand, and that a node answers immediately."""
         return (await self._pool()).short_requests
 
     async def close(self) -> None:

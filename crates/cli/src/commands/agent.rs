@@ -84,7 +84,7 @@ pub(crate) enum Command {
     /// Sessions with `--on-host-lost replace` move one after another, as other agents have room. If the cluster has a store,
     /// they take their files along, and homes without a session move, too. Hibernated sessions are stopped, and stay asleep.
     /// Other sessions stay until `--deadline`. That is refused if the other agents lack the programs or folders of a session.
-    /// A running custom command ends by itself, also after the deadline; the waiting ones stay in the queue.
+    /// A running custom command runs to its end, also after the deadline; the waiting ones stay in the queue.
     Drain {
         /// ID of the agent.
         id: AgentId,

@@ -106,7 +106,7 @@ impl FollowedCommand {
         json_text::member(&self.text, "result").unwrap_or("null")
     }
 
-    /// Waits until the record changes, for example by new progress. Returns at once if the command has ended. Cancel safe.
+    /// Waits until the record changes, for example by new progress. Returns immediately if the command has ended. Cancel safe.
     ///
     /// # Errors
     /// Those of [`Client::command`] that a retry cannot solve. The call goes on while the cluster is unavailable.

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 /// Characters of an error that are sent. The cluster stores no more.
 const MAX_ERROR_CHARS: usize = 2_000;
-/// Commands that can wait. A second one arrives only after the cluster has ended the first by itself, so the oldest is dropped.
+/// Commands that can wait. A second one arrives only after the cluster has ended the first without a report, so the oldest is dropped.
 const MAX_WAITING: usize = 64;
 
 /// A command as it has arrived.
@@ -60,7 +60,7 @@ enum State {
     Running,
     /// Still running after a request to stop.
     Stopping,
-    /// The action has happened, or has failed by itself. The outcome also holds for the next attempt.
+    /// The action has happened, or has failed without giving up. The outcome also holds for the next attempt.
     Ended(AgentFrame),
     /// The handler has given up after a request to stop, or was not started. The outcome holds only under this token.
     Stopped(AgentFrame),

@@ -184,7 +184,7 @@ impl<'a> Term<'a> {
         }
     }
 
-    /// Waits for an orderly stop, and for ever if this term has renewed its lease: it must then try to report and to release.
+    /// Waits for an orderly stop, and forever if this term has renewed its lease: it must then try to report and to release.
     async fn stopped_without_lease(&self) {
         if self.guard.valid_until() > 0 {
             return std::future::pending().await;

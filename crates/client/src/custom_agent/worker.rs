@@ -25,7 +25,7 @@ impl Worker {
         }
     }
 
-    /// Waits for an event of the running handler, and for ever if there is none. Cancel safe.
+    /// Waits for an event of the running handler, and forever if there is none. Cancel safe.
     pub(super) async fn next_event(&mut self) -> HandlerEvent {
         match &mut self.handler {
             Some(handler) => handler.next_event().await,

@@ -70,7 +70,7 @@ async fn invalid_command_is_an_error() {
 
 #[tokio::test]
 async fn waiting_outlasts_the_timeout_of_a_call() {
-    // Each of these ends a call at once, because its delay is beyond the timeout.
+    // Each of these ends a call immediately, because its delay is beyond the timeout.
     let script = [
         command("sent", 5),
         overloaded(60_000),

@@ -109,7 +109,7 @@ impl Simulation {
     }
 }
 
-/// No handler of the simulation fails by itself, so a failure is a timeout, or says that the command may have run.
+/// No handler of the simulation raises an error, so a failure is a timeout, or says that the command may have run.
 fn record(command: &Command) -> Record {
     let claim = match &command.state {
         CommandState::Completed { .. } => Claim::Finished,

@@ -16,7 +16,7 @@ use crate::gateway::report_queues::ReportSubject;
 pub(super) const ACK_DELAY_MS: u64 = 100;
 /// Minimum time between two reports of the progress of a command.
 pub(super) const PROGRESS_INTERVAL_MS: u64 = 1_000;
-/// Commands of one connection with a report that is held back. Further reports are proposed at once.
+/// Commands of one connection with a report that is held back. Further reports are proposed immediately.
 const MAX_HELD: usize = 1_024;
 
 /// An acknowledgement, or the progress that has followed it.

@@ -81,7 +81,7 @@ fn slow_command_logs_its_ack_and_one_progress_a_second() {
     assert_eq!((world.status("c1"), world.progress("c1")), ("failed", Some("24")));
 }
 
-/// Otherwise a handler that ends its process at once would never use up its attempts.
+/// Otherwise a handler that ends its process immediately would never use up its attempts.
 #[test]
 fn held_ack_is_proposed_when_the_socket_closes() {
     let mut world = World::at_level_3();
