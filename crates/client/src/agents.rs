@@ -1,5 +1,7 @@
 //! Calls for agents: registration, scheduling and commands.
 
+use std::collections::BTreeMap;
+
 use regent_types::AgentId;
 #[cfg(doc)]
 use regent_types::Code;
@@ -9,6 +11,15 @@ use regent_types::auth::ApiToken;
 use crate::page::{Page, fetch_all};
 use crate::request::{ApiRequest, RetryPolicy};
 use crate::{Client, Error};
+
+/// Filter for lists of agents. The default matches all agents.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AgentFilter {
+    /// Agents with all these labels.
+    pub labels: BTreeMap<String, String>,
+    /// Agents of this region.
+    pub region: Option<String>,
+}
 
 impl Client {
     /// Exchanges a join token for an API token of an agent. This client must authenticate with the join token, which
@@ -37,10 +48,10 @@ impl Client {
         .await
     }
 
-    /// Returns one page of the agents, sorted by id.
+    /// Returns one page of the agents, sorted by id. A user gets those that list her as a sender.
     ///
     /// # Errors
-    /// [`Code::Forbidden`] for the role `user`.
+    /// Only those of every call; see [`Error`].
     pub async fn agents(&self, page: &Page) -> Result<AgentList, Error> {
         self.fetch(ApiRequest::get(["agents"]).query(page.query())).await
     }
@@ -57,10 +68,24 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Code::Forbidden`] for the role `user`.
+    /// Only those of every call; see [`Error`].
     pub async fn all_agents(&self) -> Result<Vec<Agent>, Error> {
+        self.find_agents(&AgentFilter::default()).await
+    }
+
+    /// Returns the agents that match. A rollout with these labels and this region selects the same ones.
+    ///
+    /// # Errors
+    /// Only those of every call; see [`Error`].
+    pub async fn find_agents(&self, filter: &AgentFilter) -> Result<Vec<Agent>, Error> {
         fetch_all(|page| async move {
-            let list = self.agents(&page).await?;
+            let labels = filter
+                .labels
+                .iter()
+                .map(|(key, value)| ("label", format!("{key}={value}")));
+            let region = filter.region.clone().map(|region| ("region", region));
+            let request = ApiRequest::get(["agents"]).query(labels).query(region);
+            let list: AgentList = self.fetch(request.query(page.query())).await?;
             Ok((list.agents, list.next_cursor))
         })
         .await
@@ -69,7 +94,7 @@ impl Client {
     /// Returns an agent.
     ///
     /// # Errors
-    /// [`Code::AgentNotFound`]; [`Code::Forbidden`] unless the caller is this agent or an operator.
+    /// [`Code::AgentNotFound`]; [`Code::Forbidden`] unless the caller is this agent, one of its senders or an operator.
     pub async fn agent(&self, id: &AgentId) -> Result<Agent, Error> {
         self.fetch(ApiRequest::get(["agents", id.as_str()])).await
     }

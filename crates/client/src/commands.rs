@@ -5,12 +5,12 @@ mod follow;
 #[cfg(doc)]
 use regent_types::Code;
 use regent_types::command::{Command, CommandList, CommandStatus, CreateCommand};
-use regent_types::{AgentId, CommandId, SessionName};
+use regent_types::{AgentId, CommandId, RolloutName, SessionName};
 
 pub use self::follow::FollowedCommand;
-use self::follow::WAIT_SLICE;
 use crate::page::{Page, fetch_all};
 use crate::request::ApiRequest;
+use crate::waiting::WAIT_SLICE;
 use crate::{Client, Error};
 
 /// Filter for lists of commands. The default matches all commands.
@@ -20,6 +20,8 @@ pub struct CommandFilter {
     pub agent: Option<AgentId>,
     /// Commands for this session.
     pub session: Option<SessionName>,
+    /// Commands of this rollout.
+    pub rollout: Option<RolloutName>,
     /// Commands with this status.
     pub status: Option<CommandStatus>,
 }
@@ -29,6 +31,7 @@ impl CommandFilter {
         [
             ("agent", self.agent.as_ref().map(ToString::to_string)),
             ("session", self.session.as_ref().map(ToString::to_string)),
+            ("rollout", self.rollout.as_ref().map(ToString::to_string)),
             ("status", self.status.map(|status| status.as_str().to_owned())),
         ]
         .into_iter()
@@ -131,7 +134,7 @@ impl Client {
     /// Retries a command that failed, was cancelled or expired. It goes to the end of its queue.
     ///
     /// # Errors
-    /// [`Code::Forbidden`] for callers other than operators; [`Code::CommandNotFound`]; [`Code::WrongState`] if its status
+    /// [`Code::Forbidden`] for callers other than operators and its sender; [`Code::CommandNotFound`]; [`Code::WrongState`] if its status
     /// does not allow it.
     pub async fn retry_command(&self, id: &CommandId) -> Result<Command, Error> {
         self.fetch(ApiRequest::post(["commands", id.as_str(), "retry"]))

@@ -90,6 +90,7 @@ mod providers;
 mod raw;
 mod request;
 mod retries;
+mod rollouts;
 mod saves;
 mod secrets;
 mod send;
@@ -99,8 +100,10 @@ mod sse;
 mod templates;
 mod tokens;
 mod users;
+mod waiting;
 mod websocket;
 
+pub use agents::AgentFilter;
 pub use client::{Client, Consistency};
 pub use commands::{CommandFilter, FollowedCommand};
 pub use connect::{is_exposed, parse_server, proxy_settings};

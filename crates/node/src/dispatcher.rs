@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use regent_state::record::{CommandState, RenewedBy, Subject};
 use regent_state::{AnyRecord, Event, EventKind, State};
-use regent_types::{AgentId, CandidateId, CommandId, LeaseName, Principal};
+use regent_types::{AgentId, CandidateId, LeaseName, Principal};
 
 use crate::agents::registry::ConnectionRegistry;
 use crate::agents::work_watch::WorkWatch;
-use crate::command_watch::CommandWatch;
 use crate::event_cursor::{EventCursor, NewEvents};
 use crate::leases::waiters::LeaseWaiters;
+use crate::record_watch::{RecordWatch, Watched};
 use crate::replica::Node;
 
 /// Dispatches events for as long as the node runs.
@@ -24,7 +24,7 @@ pub async fn run(
     registry: ConnectionRegistry,
     waiters: LeaseWaiters,
     work: WorkWatch,
-    commands: CommandWatch,
+    records: RecordWatch,
 ) {
     let mut applied = node.applied();
     let mut cursor = EventCursor::at_end_of(&node.view().state);
@@ -36,14 +36,14 @@ pub async fn run(
             registry.wake_all();
             waiters.wake_all();
             work.wake_all();
-            commands.wake_all();
+            records.wake_all();
             continue;
         };
         for agent in &targets.agents {
             registry.wake(agent);
         }
-        for command in &targets.commands {
-            commands.wake(command);
+        for record in &targets.records {
+            records.wake(record);
         }
         for (lease, candidate) in &targets.candidates {
             waiters.wake(lease, candidate);
@@ -51,11 +51,11 @@ pub async fn run(
     }
 }
 
-/// Agents, commands and lease candidates that new events affect.
+/// Agents, awaited records and lease candidates that new events affect.
 #[derive(Default)]
 struct WakeTargets {
     agents: BTreeSet<AgentId>,
-    commands: Vec<CommandId>,
+    records: BTreeSet<Watched>,
     candidates: BTreeSet<(LeaseName, CandidateId)>,
 }
 
@@ -76,7 +76,13 @@ fn wake_targets(cursor: &mut EventCursor, state: &State, work: &WorkWatch) -> Op
             }
             AnyRecord::Command(command) => {
                 agents.insert(command.agent.clone());
-                targets.commands.push(command.id.clone());
+                targets.records.insert(Watched::Command(command.id.clone()));
+                targets
+                    .records
+                    .extend(command.rollout().cloned().map(Watched::Rollout));
+            }
+            AnyRecord::Rollout(rollout) => {
+                targets.records.insert(Watched::Rollout(rollout.name.clone()));
             }
             AnyRecord::Lease(lease) => {
                 if let RenewedBy::Candidacy(id, _) = &lease.renewed_by {

@@ -4,7 +4,8 @@
 //! have the same result on every node.
 
 use regent_types::{
-    AgentId, CandidateId, CommandId, Epoch, ReplicaName, SessionName, TemplateName, TokenId, UserName,
+    AgentId, CandidateId, CommandId, Epoch, ReplicaName, RolloutName, SessionName, TemplateName, TokenId,
+    UserName,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -54,6 +55,11 @@ fn slug(text: &str) -> String {
 /// Returns a new command id, `cmd-{16 hex digits}`.
 pub fn command_id() -> CommandId {
     CommandId::new(format!("cmd-{}", hex::encode(random::<8>()))).expect("a valid id")
+}
+
+/// Returns a name for a rollout whose sender has chosen none, `rollout-{16 hex digits}`.
+pub fn rollout_name() -> RolloutName {
+    RolloutName::new(format!("rollout-{}", hex::encode(random::<8>()))).expect("a valid name")
 }
 
 /// Returns a new token id, `tok-{16 hex digits}`.

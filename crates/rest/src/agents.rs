@@ -7,20 +7,20 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::extract::{FromRequest as _, State};
+use axum::extract::{FromRequest as _, RawQuery, State};
 use axum::http::Request;
 use axum::response::Response;
 use futures::future::join_all;
 use regent_node::api::error::{ApiError, Result, find};
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
-use regent_node::api::paging::{Keys, PageQuery};
-use regent_node::api::query::{Name, NoQuery, Query, Read};
+use regent_node::api::paging::Keys;
+use regent_node::api::query::{Name, NoQuery, Query, Read, parse_with_repeated};
 use regent_node::api::{Api, registration, response, validate};
 use regent_node::auth::caller::AuthenticatedCaller;
 use regent_node::ids;
 use regent_node::request::{Committed, ReadRequest, ReadView, WriteRequest};
 use regent_state::operation::CreateToken;
-use regent_state::record::{self, Scheduling, Subject};
+use regent_state::record::{self, AgentSelector, Scheduling, Subject};
 use regent_state::{Caller, Operation, Permission, Record as _, Request as Proposal};
 use regent_types::auth::ApiToken;
 use regent_types::json_text::JsonText;
@@ -30,18 +30,32 @@ use utoipa::IntoParams;
 
 use crate::users::{allocated, names};
 
+regent_node::list_query! {
+    /// Query of `GET /agents`, without the labels.
+    pub(super) struct ListAgents {
+        /// Only agents of this region.
+        region: Option<String>,
+    }
+}
+
 /// List agents
 ///
-/// Sorted by id. Requires the role operator; an agent's token sees only that agent. A page ends before `limit` if its metadata
-/// have 2 MiB.
+/// Sorted by id. Operators see all, users those that list them as senders, and an agent's token only that agent. A page ends before `limit` if its
+/// metadata have 2 MiB.
 #[utoipa::path(get, path = "/api/v1/agents", tag = "agents", operation_id = "listAgents",
-    params(PageQuery),
+    params(("label" = Option<Vec<String>>, Query, nullable = false, description = "Only agents with this label, as `KEY=VALUE`. Can be repeated"), ListAgents),
     responses((status = 200, description = "One page", body = api::AgentList), ReadProblems))]
-pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
+pub(super) async fn list(request: ReadRequest, RawQuery(query): RawQuery) -> Result<Response> {
+    let (query, labels) = parse_with_repeated::<ListAgents>(&query.unwrap_or_default(), "label")?;
+    let selector = AgentSelector {
+        labels: parse_labels(&labels)?,
+        region: query.region.clone(),
+    };
     let page = query.page("agents")?;
     let snapshot = request.view(query.read()).await?;
-    snapshot.authorize(Permission::ListAgents)?;
-    let own = |agent: &&Arc<record::Agent>| snapshot.may(Permission::ReadAgent(&agent.id));
+    let own = |agent: &&Arc<record::Agent>| {
+        selector.matches(agent) && snapshot.may(Permission::ReadAgent(&agent.id))
+    };
     let agents = snapshot.state().agents();
     let records = |keys: Keys<'_>| agents.range::<_, str>(keys).map(|(_, agent)| agent).filter(own);
     let (records, total, next_cursor) = page.take(
@@ -59,9 +73,29 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
     Ok(snapshot.json(&body))
 }
 
+fn parse_labels(pairs: &[String]) -> Result<record::Labels> {
+    let mut labels = record::Labels::new();
+    for pair in pairs {
+        let Some((key, value)) = pair.split_once('=') else {
+            return Err(ApiError::field("label", "must be KEY=VALUE"));
+        };
+        if labels
+            .insert(key.to_owned(), value.to_owned())
+            .is_some_and(|earlier| earlier != value)
+        {
+            return Err(ApiError::field(
+                "label",
+                "gives one key two values; an agent must have all labels",
+            ));
+        }
+    }
+    Ok(labels)
+}
+
 /// Get an agent
 ///
-/// Requires the role operator, or the agent's own token.
+/// Requires the role operator, the agent's own token, or one of its senders. A sender gets neither the users that it lists, nor the addresses
+/// of its replicas.
 #[utoipa::path(get, path = "/api/v1/agents/{id}", tag = "agents", operation_id = "getAgent",
     params(("id" = AgentId, Path, description = "Agent id"), Read),
     responses((status = 200, description = "The agent", body = api::Agent), ReadProblems))]
@@ -74,10 +108,12 @@ pub(super) async fn get(
     snapshot.authorize(Permission::ReadAgent(&id))?;
     let record = find::<record::Agent>(snapshot.state(), &id)?;
     let mut body = live_views(&request, &snapshot, &[record]).await.remove(0);
-    body.lacks = snapshot.state().gaps_of(record).map(|gaps| api::Equipment {
-        templates: gaps.templates.into_iter().cloned().collect(),
-        folders: gaps.folders.into_iter().map(str::to_owned).collect(),
-    });
+    if snapshot.may(Permission::ReadAgentDetails(&id)) {
+        body.lacks = snapshot.state().gaps_of(record).map(|gaps| api::Equipment {
+            templates: gaps.templates.into_iter().cloned().collect(),
+            folders: gaps.folders.into_iter().map(str::to_owned).collect(),
+        });
+    }
     Ok(snapshot.record(record.changed, &body))
 }
 
@@ -339,6 +375,17 @@ fn view_for<'a>(
     if !caller.may(state, Permission::ListHomes(None)) {
         agent.drain = None;
     }
+    if !caller.may(state, Permission::ReadAgentDetails(&record.id)) {
+        agent.allowed_users.clear();
+        agent.allowed_groups.clear();
+        agent.senders = api::Senders::default();
+        agent.refused_boots.clear();
+        agent.problem = None;
+        for replica in &mut agent.replicas {
+            replica.address.clear();
+            replica.boot_id = None;
+        }
+    }
     agent
 }
 
@@ -348,6 +395,14 @@ pub(super) fn view<'a>(record: &'a record::Agent, state: &regent_state::State) -
     let leading = record.leading();
     let (allowed_users, allowed_groups) = names(record.allowed.as_deref());
     let (users, groups) = names(record.senders.as_deref());
+    let keys = record.labels.keys().chain(record.own_labels.keys());
+    let labels: record::Labels = keys
+        .filter_map(|key| Some((key.clone(), record.label(key)?.clone())))
+        .collect();
+    let mut own_labels = labels.clone();
+    if record.set_by_operator.labels {
+        own_labels.retain(|key, _| !record.labels.contains_key(key));
+    }
     api::Agent {
         agent_id: record.id.clone(),
         platform: record.platform.clone(),
@@ -376,7 +431,8 @@ pub(super) fn view<'a>(record: &'a record::Agent, state: &regent_state::State) -
         drain: record
             .is_draining()
             .then(|| crate::homes::save_status::drain(state, record)),
-        labels: record.labels.clone(),
+        labels,
+        own_labels,
         folders: record.capabilities.folders.iter().cloned().collect(),
         lacks: None,
         reserved: record.allowed.is_some(),

@@ -12,8 +12,8 @@ use regent_node::api::openapi::{ReadProblems, WriteProblems};
 use regent_node::api::paging::Keys;
 use regent_node::api::query::{Consistency, Name, NoQuery, Query, Read};
 use regent_node::api::{response, validate};
-use regent_node::command_watch::CommandWatch;
 use regent_node::ids;
+use regent_node::record_watch::{RecordWatch, Watched};
 use regent_node::request::{Committed, ReadRequest, ReadView, WriteRequest};
 use regent_state::limits::MAX_ACTION;
 use regent_state::operation::CreateCommand;
@@ -22,7 +22,7 @@ use regent_state::{Operation, Permission, State};
 use regent_types::command::{self as api, CommandStatus};
 use regent_types::duration::HumanDuration;
 use regent_types::json_text::{self, JsonText};
-use regent_types::{AgentId, CommandId, Revision, SessionName, Time};
+use regent_types::{AgentId, CommandId, Revision, RolloutName, SessionName, Time};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -35,6 +35,8 @@ regent_node::list_query! {
         agent: Option<AgentId>,
         /// Only commands of this session.
         session: Option<SessionName>,
+        /// Only commands of this rollout.
+        rollout: Option<RolloutName>,
         /// Only commands with this status.
         #[param(inline)]
         status: Option<CommandStatus>,
@@ -55,6 +57,10 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
     let matches_query = |command: &&Arc<record::Command>| {
         snapshot.may(Permission::ReadCommand(command))
             && query.agent.as_ref().is_none_or(|agent| command.agent == *agent)
+            && query
+                .rollout
+                .as_ref()
+                .is_none_or(|name| command.rollout() == Some(name))
             && query.status.is_none_or(|status| command.state.status() == status)
     };
     let after = page.after(parse_seq)?.unwrap_or_default();
@@ -68,9 +74,14 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
     };
     let records = |_: Keys<'_>| records.filter(matches_query);
     let key = |command: &&Arc<record::Command>| format!("{:020}.{:010}", command.seq.0.0, command.seq.1);
-    let (records, total, next_cursor) = page.take(None, records, key, |command| command.text_bytes() as u64);
+    let bytes =
+        |command: &&Arc<record::Command>| command.text_bytes().max(state.payload_of(command).len()) as u64;
+    let (records, total, next_cursor) = page.take(None, records, key, bytes);
     Ok(snapshot.json(&api::CommandList {
-        commands: records.into_iter().map(|command| view(command)).collect(),
+        commands: records
+            .into_iter()
+            .map(|command| current_view(command, state))
+            .collect(),
         total,
         next_cursor,
     }))
@@ -81,7 +92,7 @@ fn parse_seq(key: &str) -> Option<(Revision, u32)> {
     Some((revision.parse().ok()?, number.parse().ok()?))
 }
 
-/// Query of [`get`].
+/// Query of a read of a command or a rollout.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -93,13 +104,56 @@ pub(super) struct GetQuery {
     consistency: Consistency,
     /// Minimum revision to read, such as the `X-Regent-Index` of an earlier response.
     min_index: Option<Revision>,
-    /// Answer when the command has ended, but after this time at the latest: up to `5m` [default: immediately]. Check `status` in
+    /// Answer when it has ended, but after this time at the latest: up to `5m` [default: immediately]. Check `status` in
     /// the response.
     #[param(value_type = Option<String>, example = "30s")]
     wait: Option<HumanDuration>,
-    /// With `wait`, also answer when the `revision` of the command is above this one, for example after new progress.
+    /// With `wait`, also answer when its `revision` is above this one, for example after new progress.
     #[serde(rename = "changedAfter")]
     changed_after: Option<Revision>,
+}
+
+impl GetQuery {
+    /// Returns true if the caller waits for any change, and has not seen this revision.
+    pub(super) fn is_newer(&self, changed: Revision) -> bool {
+        self.changed_after.is_some_and(|seen| changed > seen)
+    }
+
+    /// Returns the `reply` for the first state that is settled, or for the latest one at the end of the wait.
+    pub(super) async fn answer(
+        &self,
+        request: &ReadRequest,
+        watch: &RecordWatch,
+        watched: Watched,
+        is_settled: &(dyn Fn(&State) -> bool + Sync),
+        reply: &(dyn Fn(&ReadView) -> Result<Response> + Sync),
+    ) -> Result<Response> {
+        let read = Read {
+            consistency: self.consistency,
+            min_index: self.min_index,
+        };
+        let wait = Wait::admit(self.wait, request.caller())?;
+        let snapshot = request.view(read).await?;
+        let response = reply(&snapshot)?;
+        let Some(wait) = wait else {
+            return Ok(response);
+        };
+        if is_settled(snapshot.state()) {
+            return Ok(response);
+        }
+
+        // A request that waits must keep neither a response nor an old state in memory.
+        let revision = snapshot.revision();
+        drop((response, snapshot));
+        let changes = &mut watch.subscribe(watched).changes;
+        match wait
+            .until(&request.api, request.caller(), changes, revision, is_settled)
+            .await
+        {
+            Some(latest) => reply(&latest),
+            None => reply(&request.view(read).await?),
+        }
+    }
 }
 
 /// Get a command
@@ -112,54 +166,30 @@ pub(super) async fn get(
     request: ReadRequest,
     Name(id): Name<CommandId>,
     Query(query): Query<GetQuery>,
-    Handle(watch): Handle<CommandWatch>,
+    Handle(watch): Handle<RecordWatch>,
 ) -> Result<Response> {
-    let read = Read {
-        consistency: query.consistency,
-        min_index: query.min_index,
-    };
     let reply = |snapshot: &ReadView| {
         let record = find::<record::Command>(snapshot.state(), &id)?;
         snapshot.authorize(Permission::ReadCommand(record))?;
-        Ok(snapshot.record(record.changed, &view(record)))
+        Ok(snapshot.record(record.changed, &current_view(record, snapshot.state())))
     };
     let is_settled = |state: &State| {
-        let is_newer =
-            |command: &record::Command| query.changed_after.is_some_and(|seen| command.changed > seen);
-        state
-            .command(&id)
-            .is_none_or(|command| command.state.is_final() || is_newer(command))
+        let command = state.command(&id);
+        command.is_none_or(|command| command.state.is_final() || query.is_newer(command.changed))
     };
-    let wait = Wait::admit(query.wait, request.caller())?;
-    let snapshot = request.view(read).await?;
-    let response = reply(&snapshot)?;
-    let Some(wait) = wait.filter(|_| !is_settled(snapshot.state())) else {
-        return Ok(response);
-    };
-
-    // A request that waits must keep neither a response nor an old state in memory.
-    let revision = snapshot.revision();
-    drop((response, snapshot));
-    let mut subscription = watch.subscribe(&id);
-    let changes = &mut subscription.changes;
-    match wait
-        .until(&request.api, request.caller(), changes, revision, &is_settled)
-        .await
-    {
-        Some(latest) => reply(&latest),
-        None => reply(&request.view(read).await?),
-    }
+    let watched = Watched::Command(id.clone());
+    query.answer(&request, &watch, watched, &is_settled, &reply).await
 }
 
-/// Query of [`send`].
+/// Query of a request that sends a command or a rollout.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct SendQuery {
-    /// Answer when the command has ended, but after this time at the latest: up to `5m` [default: immediately]. Check `status` in
+    /// Answer when it has ended, but after this time at the latest: up to `5m` [default: immediately]. Check `status` in
     /// the response. To wait again, repeat the request with the same `Idempotency-Key`.
     #[param(value_type = Option<String>, example = "30s")]
-    wait: Option<HumanDuration>,
+    pub(super) wait: Option<HumanDuration>,
 }
 
 /// Send a command to an agent
@@ -175,13 +205,13 @@ pub(super) struct SendQuery {
 pub(super) async fn send(
     Name(agent): Name<AgentId>,
     Query(query): Query<SendQuery>,
-    Handle(watch): Handle<CommandWatch>,
+    Handle(watch): Handle<RecordWatch>,
     request: WriteRequest,
 ) -> Result<Response> {
     let wait = Wait::admit(query.wait, &request.caller)?;
     let (body, payload) = request.json_except::<api::CreateCommand>("payload")?;
     let payload = validate::json("payload", payload, api::MAX_JSON_BYTES)?;
-    check_command(&body, &payload)?;
+    check_action(&body.action, &payload, body.session_id.as_ref())?;
     let operation = CreateCommand {
         id: ids::command_id(),
         agent,
@@ -199,7 +229,7 @@ pub(super) async fn send(
 
     let has_ended = |state: &State| state.command(id).is_none_or(|command| command.state.is_final());
     if let Some(wait) = wait
-        && let changes = &mut watch.subscribe(id).changes
+        && let changes = &mut watch.subscribe(Watched::Command(id.clone())).changes
         && let Some(latest) = wait
             .until(&request.api, &request.caller, changes, *changed, &has_ended)
             .await
@@ -213,16 +243,16 @@ pub(super) async fn send(
             &view(command),
         ));
     }
-    command_reply(StatusCode::ACCEPTED, &done)
+    command_reply(StatusCode::ACCEPTED, &request, &done)
 }
 
-fn check_command(body: &api::CreateCommand, payload: &str) -> Result<()> {
+pub(super) fn check_action(action: &str, payload: &str, session: Option<&SessionName>) -> Result<()> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-');
-    if !(1..=MAX_ACTION).contains(&body.action.len()) || !body.action.bytes().all(is_allowed) {
+    if !(1..=MAX_ACTION).contains(&action.len()) || !action.bytes().all(is_allowed) {
         let message = format!("must have 1 to {MAX_ACTION} characters: letters, digits, `.`, `_` or `-`");
         return Err(ApiError::field("action", message));
     }
-    if body.action == "stop_session" && json_text::member(payload, "deletePVC") == Some("true") {
+    if action == "stop_session" && json_text::member(payload, "deletePVC") == Some("true") {
         return Err(ApiError::field(
             "payload.deletePVC",
             "is not supported; delete the session, and then its home",
@@ -232,7 +262,7 @@ fn check_command(body: &api::CreateCommand, payload: &str) -> Result<()> {
     // Agents read the session from this field, and those in Go ignore its case.
     let is_own = |value: &str| {
         let name = serde_json::from_str::<SessionName>(value);
-        name.is_ok_and(|name| body.session_id == Some(name))
+        name.is_ok_and(|name| session == Some(&name))
     };
     let mut fields = json_text::members(payload);
     if fields.any(|(key, value)| key.to_uppercase() == "SESSIONID" && !is_own(&payload[value])) {
@@ -255,19 +285,20 @@ fn check_command(body: &api::CreateCommand, payload: &str) -> Result<()> {
     responses((status = 200, description = "The command", body = api::Command), WriteProblems))]
 pub(super) async fn cancel(Name(id): Name<CommandId>, _: NoQuery, request: WriteRequest) -> Result<Response> {
     let done = request.propose(Operation::CancelCommand { id }).await?;
-    command_reply(StatusCode::OK, &done)
+    command_reply(StatusCode::OK, &request, &done)
 }
 
 /// Retry a command
 ///
-/// Queues a failed, cancelled or expired command again, as a new run behind all open commands. Requires the role operator.
+/// Queues a failed, cancelled or expired command again, as a new run behind all open commands. Requires an operator, or its sender if she may
+/// still send it. Answers 409 for a command of a rollout.
 #[utoipa::path(post, path = "/api/v1/commands/{id}/retry", tag = "commands", operation_id = "retryCommand",
     params(("id" = CommandId, Path, description = "Command id"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe: for 24 h, the same key returns the original result")),
     responses((status = 202, description = "The command", body = api::Command), WriteProblems))]
 pub(super) async fn retry(Name(id): Name<CommandId>, _: NoQuery, request: WriteRequest) -> Result<Response> {
     let done = request.propose(Operation::RetryCommand { id }).await?;
-    command_reply(StatusCode::ACCEPTED, &done)
+    command_reply(StatusCode::ACCEPTED, &request, &done)
 }
 
 /// Delete a command
@@ -282,14 +313,23 @@ pub(super) async fn delete(Name(id): Name<CommandId>, _: NoQuery, request: Write
     Ok(response::no_content(done.revision))
 }
 
-fn command_reply(status: StatusCode, done: &Committed) -> Result<Response> {
+fn command_reply(status: StatusCode, request: &WriteRequest, done: &Committed) -> Result<Response> {
     let record = done.record::<record::Command>()?;
     Ok(response::record(
         status,
         done.revision,
         record.changed,
-        &view(record),
+        &current_view(record, &request.api.node().view().state),
     ))
+}
+
+/// Converts a command. `state` provides the payload of its rollout.
+fn current_view<'a>(record: &'a record::Command, state: &'a State) -> api::Command<JsonText<'a>> {
+    let mut command = view(record);
+    if record.rollout().is_some() && !record.is_trimmed() {
+        command.payload = JsonText::of(state.payload_of(record));
+    }
+    command
 }
 
 pub(super) fn view(record: &record::Command) -> api::Command<JsonText<'_>> {
@@ -323,6 +363,7 @@ pub(super) fn view(record: &record::Command) -> api::Command<JsonText<'_>> {
             }
         },
         sender: record.custom().map(|custom| custom.sender.clone()),
+        rollout: record.rollout().cloned(),
         status,
         run: record.run,
         attempts: record.attempts,

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use axum::extract::FromRef;
 use regent_node::agents::work_watch::WorkWatch;
 use regent_node::api::Api;
-use regent_node::command_watch::CommandWatch;
 use regent_node::gateway::Gateway;
 use regent_node::leases::keepalive::KeepaliveBatcher;
 use regent_node::leases::waiters::LeaseWaiters;
 use regent_node::metric_history::MetricHistory;
+use regent_node::record_watch::RecordWatch;
 use regent_save_stores::store::HomeStore;
 use regent_session_streams::Streams;
 use regent_session_streams::relay::broker::StreamBroker;
@@ -26,7 +26,7 @@ pub struct Services {
     pub providers: Arc<Providers>,
     pub home_store: Option<Arc<HomeStore>>,
     pub work_watch: WorkWatch,
-    pub command_watch: CommandWatch,
+    pub record_watch: RecordWatch,
 }
 
 /// The state of the router, which clones it for each request.
@@ -56,7 +56,7 @@ hand_out! {
     Arc<Providers> = providers;
     Option<Arc<HomeStore>> = home_store;
     WorkWatch = work_watch;
-    CommandWatch = command_watch;
+    RecordWatch = record_watch;
 }
 
 /// The handles of each step of a sign-in.

@@ -45,7 +45,7 @@ const LISTED_CANDIDATES: usize = 10;
 pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
     let page = query.page("leases")?;
     let snapshot = request.view(query.read()).await?;
-    let own = |lease: &&Arc<record::Lease>| snapshot.may(Permission::ListLeases(&lease.owner));
+    let own = |lease: &&Arc<record::Lease>| snapshot.may(Permission::ReadLease(lease));
     let leases = snapshot.state().leases();
     let records = |keys: Keys<'_>| leases.range::<_, str>(keys).map(|(_, lease)| lease).filter(own);
     let bytes = |lease: &&Arc<record::Lease>| {

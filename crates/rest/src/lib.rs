@@ -27,6 +27,7 @@ mod login;
 pub mod metrics;
 mod observe;
 mod providers;
+mod rollouts;
 mod router;
 mod secrets;
 mod sessions;
@@ -116,6 +117,11 @@ fn routes() -> OpenApiRouter<Handles> {
         .routes(routes!(commands::get, commands::delete))
         .routes(routes!(commands::cancel))
         .routes(routes!(commands::retry))
+        .routes(routes!(rollouts::list, rollouts::start))
+        .routes(routes!(rollouts::get, rollouts::delete))
+        .routes(routes!(rollouts::agents))
+        .routes(routes!(rollouts::cancel))
+        .routes(routes!(rollouts::retry))
         .routes(routes!(leases::list))
         .routes(routes!(leases::get, leases::force_release))
         .routes(routes!(events::watch_lease))

@@ -309,7 +309,7 @@ fn view_for_caller(snapshot: &ReadView, record: &record::Template) -> Option<api
             .sizes
             .retain(|size| usable().any(|usable| usable.name == size.name));
         shown.unavailable = snapshot.state().unavailability(record, user);
-        if shown.unavailable.is_some() && !snapshot.may(Permission::ListAgents) {
+        if shown.unavailable.is_some() && !snapshot.may(Permission::DiagnoseAgents) {
             shown.unavailable = Some("no machine can run it for you; ask an operator".to_owned());
         } else if let Some((reason, advice)) = shown
             .unavailable

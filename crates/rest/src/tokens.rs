@@ -14,9 +14,10 @@ use regent_node::api::{Api, response, validate};
 use regent_node::ids;
 use regent_node::request::{Committed, ReadRequest, WriteRequest};
 use regent_state::operation::CreateToken;
-use regent_state::record::{self, JoinScope, Subject};
+use regent_state::record::{self, Audience, Enrolment, JoinScope, Subject};
 use regent_state::{Operation, Permission, Record as _, State};
 use regent_tls::{JoinToken, MachineRole};
+use regent_types::agent::Senders;
 use regent_types::{AgentId, Time, TokenId, UserName, auth as api};
 
 use crate::users;
@@ -86,11 +87,24 @@ pub(super) async fn create(_: NoQuery, request: WriteRequest) -> Result<Response
     validate::word("description", &body.description)?;
     let ttl_ms = validate::span("expiresIn", body.expires_in)?;
     let is_for_agents = body.join.as_ref().is_some_and(|join| join.starts_with("agent:"));
-    if body.uses.is_some() && !is_for_agents {
-        return Err(ApiError::field("uses", "is only for join tokens of agents"));
+    for (field, is_given) in [
+        ("uses", body.uses.is_some()),
+        ("labels", !body.labels.is_empty()),
+        ("senders", body.senders.is_some()),
+    ] {
+        if is_given && !is_for_agents {
+            return Err(ApiError::field(field, "is only for join tokens of agents"));
+        }
     }
+    validate::labels("labels", &body.labels)?;
+    let enrolment = (!body.labels.is_empty() || body.senders.is_some()).then(|| Enrolment {
+        labels: body.labels,
+        senders: body
+            .senders
+            .map(|senders| Audience::new(senders.users, senders.groups)),
+    });
     let subject = match (body.join, body.user) {
-        (Some(join), None) => Subject::Join(join_scope(&join, body.uses.unwrap_or(1))?),
+        (Some(join), None) => Subject::Join(join_scope(&join, body.uses.unwrap_or(1), enrolment)?),
         (Some(_), Some(_)) => {
             return Err(ApiError::field("join", "cannot be combined with `user`"));
         }
@@ -112,7 +126,7 @@ pub(super) async fn create(_: NoQuery, request: WriteRequest) -> Result<Response
     created_reply(&request.api, &done, secret)
 }
 
-fn join_scope(text: &str, uses: u32) -> Result<JoinScope> {
+fn join_scope(text: &str, uses: u32, enrolment: Option<Enrolment>) -> Result<JoinScope> {
     let machine = |name: &str| AgentId::new(name).map_err(|error| ApiError::field("join", error.to_string()));
     match text.split_once(':') {
         None if text == "console" => Ok(JoinScope::Console),
@@ -122,6 +136,7 @@ fn join_scope(text: &str, uses: u32) -> Result<JoinScope> {
         Some(("agent", pattern)) => Ok(JoinScope::Agent {
             pattern: pattern.to_owned(),
             uses,
+            enrolment: enrolment.map(Arc::new),
         }),
         _ => Err(ApiError::field(
             "join",
@@ -189,6 +204,16 @@ pub(super) fn view(record: &record::ApiToken, state: &State) -> api::ApiToken {
         Subject::Agent(id) => (None, Some(id.clone()), Some(api::Role::Agent)),
         Subject::Join(_) => (None, None, None),
     };
+    let enrolment = match &record.subject {
+        Subject::Join(scope) => scope.enrolment(),
+        Subject::User(_) | Subject::Agent(_) => None,
+    };
+    let senders = enrolment
+        .and_then(|enrolment| enrolment.senders.as_ref())
+        .map(|senders| {
+            let (users, groups) = users::names(Some(senders));
+            Senders { users, groups }
+        });
     api::ApiToken {
         id: record.id.clone(),
         token: None,
@@ -203,6 +228,8 @@ pub(super) fn view(record: &record::ApiToken, state: &State) -> api::ApiToken {
             Subject::Join(JoinScope::Agent { uses, .. }) => Some(*uses),
             Subject::Join(_) | Subject::User(_) | Subject::Agent(_) => None,
         },
+        labels: enrolment.map_or_default(|enrolment| enrolment.labels.clone()),
+        senders,
         role,
         description: record.description.clone(),
         created_by: record.created_by.clone(),

@@ -61,11 +61,14 @@ pub(super) async fn create(_: NoQuery, request: WriteRequest) -> Result<Response
     let body: api::CreateUser = request.json()?;
     let role = validate::role(body.role)?;
     let quota = validate::quota("quota.", &body.quota)?;
-    check_password(&body.password)?;
-    let password_hash = passwords::hash(&request.caller.principal, body.password).await?;
+    let mut password_hash = None;
+    if let Some(password) = body.password {
+        check_password(&password)?;
+        password_hash = Some(passwords::hash(&request.caller.principal, password).await?);
+    }
     let operation = CreateUser {
         name: body.username,
-        password_hash: Some(password_hash),
+        password_hash,
         role,
         quota,
     };

@@ -14,7 +14,8 @@ use regent_types::Revision;
 use regent_types::duration::HumanDuration;
 use tokio::sync::watch;
 
-static WAITING: StreamLimiter = StreamLimiter::new("requests that wait for a session or a command");
+static WAITING: StreamLimiter =
+    StreamLimiter::new("requests that wait for a session, a command or a rollout");
 /// Maximum of `wait`. Long enough for the pull of an image.
 const MAX_WAIT: HumanDuration = HumanDuration(300_000);
 

@@ -12,7 +12,6 @@ use regent_node::agents::work_watch::WorkWatch;
 use regent_node::api::Api;
 use regent_node::browser_access::BrowserEndpoint;
 use regent_node::cluster::ClusterHandle;
-use regent_node::command_watch::CommandWatch;
 use regent_node::dispatcher;
 use regent_node::gateway::admission::Admission;
 use regent_node::gateway::{self, Gateway};
@@ -28,6 +27,7 @@ use regent_node::metric_history::{self, MetricHistory};
 use regent_node::options::{Limits, Options};
 use regent_node::problems::{NodeProblems, ProblemTracker};
 use regent_node::readiness::Readiness;
+use regent_node::record_watch::RecordWatch;
 use regent_node::replica::Node;
 use regent_raft::{ClusterSecret, SecretTooShort, Sockets, StartError, Storage, Tcp, Timing, Tls};
 use regent_rest::events::audit_log::AuditLog;
@@ -124,7 +124,7 @@ impl Server {
         });
         let home_store = home_store.transpose()?;
         let work_watch = WorkWatch::default();
-        let command_watch = CommandWatch::default();
+        let record_watch = RecordWatch::default();
         let problems = NodeProblems::default();
         let store = home_store.clone();
         let handler = Arc::new(RequestHandler::new(
@@ -184,7 +184,7 @@ impl Server {
             providers: providers.clone(),
             home_store: home_store.clone(),
             work_watch: work_watch.clone(),
-            command_watch: command_watch.clone(),
+            record_watch: record_watch.clone(),
         };
 
         let tasks = TaskTracker::new();
@@ -205,7 +205,7 @@ impl Server {
                 registry.clone(),
                 waiters.clone(),
                 work_watch,
-                command_watch,
+                record_watch,
             )
             .boxed(),
         );

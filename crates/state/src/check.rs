@@ -6,7 +6,7 @@ use std::sync::Arc;
 use regent_types::{AgentId, UserId};
 
 use crate::core::commands::hand_out::MAX_DELIVERABLE;
-use crate::record::{Command, RenewedBy, Session, Timestamp, Usage};
+use crate::record::{Command, RecipientCounts, RecipientState, RenewedBy, Session, Timestamp, Usage};
 use crate::state::State;
 use crate::store::idempotency::RecordedResults;
 use crate::store::index::Indexes;
@@ -25,6 +25,7 @@ impl State {
         self.check_connections()?;
         self.check_queues()?;
         self.check_saves()?;
+        self.check_rollouts()?;
         self.check_commands()
     }
 
@@ -178,6 +179,31 @@ impl State {
             if connection.is_none_or(|connection| connection.epoch != *epoch) {
                 return Err(format!("replica {replica:?} waits for {name} over no connection"));
             }
+        }
+        Ok(())
+    }
+
+    fn check_rollouts(&self) -> Result<(), String> {
+        let mut recipients = 0;
+        for rollout in self.rollouts().values() {
+            let name = &rollout.name;
+            let mut counts = RecipientCounts::default();
+            for recipient in self.recipients_of(rollout, None) {
+                recipients += 1;
+                *counts.of(&recipient.state) += 1;
+                let command = recipient.command.as_ref().and_then(|id| self.command(id));
+                let is_open = command.is_some_and(|command| !command.state.is_final());
+                if is_open != (recipient.state == RecipientState::Running) {
+                    return Err(format!("rollout {name} has {recipient:?} with {command:?}"));
+                }
+            }
+            let is_over = rollout.plan.max_parallel.is_some_and(|max| counts.running > max);
+            if counts != rollout.counts || is_over {
+                return Err(format!("{rollout:?} has {counts:?}"));
+            }
+        }
+        if recipients != self.recipients().len() {
+            return Err("a recipient has no rollout".to_owned());
         }
         Ok(())
     }

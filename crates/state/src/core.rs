@@ -11,5 +11,6 @@ pub(crate) mod leases;
 pub(crate) mod logins;
 pub(crate) mod members;
 pub(crate) mod providers;
+pub(crate) mod rollouts;
 pub(crate) mod tokens;
 pub(crate) mod users;

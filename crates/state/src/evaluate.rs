@@ -11,7 +11,8 @@ pub use regent_types::consensus::EvaluationError;
 use regent_types::{Principal, Revision};
 
 use crate::actor::Actor;
-use crate::core::commands::hand_out;
+use crate::core::commands::{execution, hand_out};
+use crate::core::rollouts;
 use crate::meta::{Caller, Idempotency, Meta};
 use crate::operation::{Operation, Request};
 use crate::outcome::{Applied, Outcome, Rejection};
@@ -123,7 +124,7 @@ impl State {
         };
         if let Ok(outcome) = &mut applied {
             let is_current = txn.state().latest(outcome).as_ref() == Some(outcome);
-            hand_out::after_rule(&mut txn);
+            after_rule(&mut txn);
             if is_current && let Some(latest) = txn.state().latest(outcome) {
                 *outcome = latest;
             }
@@ -144,10 +145,14 @@ impl State {
         applied
     }
 
-    /// Returns an outcome with the current version of its command or session. A hand-out changes only those.
+    /// Returns an outcome with the current version of its command, rollout or session. [`after_rule`] changes only those.
     fn latest(&self, outcome: &Outcome) -> Option<Outcome> {
         Some(match outcome {
             Outcome::Record(AnyRecord::Command(command)) => self.command(&command.id)?.clone().into(),
+            Outcome::Record(AnyRecord::Rollout(rollout)) => self.rollout(&rollout.name)?.clone().into(),
+            Outcome::Created(AnyRecord::Rollout(rollout)) => {
+                Outcome::upserted(self.rollout(&rollout.name)?.clone(), true)
+            }
             Outcome::Record(AnyRecord::Session(session)) => self.session(&session.name)?.clone().into(),
             Outcome::SessionAction { session, command } => Outcome::SessionAction {
                 session: self.session(&session.name)?.clone(),
@@ -204,6 +209,15 @@ impl State {
         self.lease(&grant.name)
             .is_none_or(|lease| lease.token != grant.token)
     }
+}
+
+/// Applies what follows from the changes of any rule.
+fn after_rule(txn: &mut Txn<'_>) {
+    execution::after_rule(txn);
+    rollouts::after_rule(txn);
+    hand_out::after_rule(txn);
+    // A hand-out can fail its command.
+    rollouts::record_outcomes(txn);
 }
 
 /// Removes the variables of a session from a result that is recorded, because that can outlive the session.

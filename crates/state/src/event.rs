@@ -6,6 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use regent_types::command::CommandStatus;
+use regent_types::rollout::RolloutStatus;
 use regent_types::session::SessionState;
 use regent_types::{Revision, TokenId};
 
@@ -58,6 +59,9 @@ impl Event {
             (EventKind::CommandStatus, AnyRecord::Command(command)) => {
                 format!("command.{}", command.state.as_str())
             }
+            (EventKind::RolloutStatus, AnyRecord::Rollout(rollout)) => {
+                format!("rollout.{}", rollout.state.status().as_str())
+            }
             (kind, _) => kind.as_str().to_owned(),
         }
     }
@@ -65,10 +69,16 @@ impl Event {
     /// Returns all values of [`Event::name`].
     pub fn names() -> impl Iterator<Item = String> {
         let kinds = EventKind::ALL.iter();
-        let kinds = kinds.filter(|kind| !matches!(kind, EventKind::SessionState | EventKind::CommandStatus));
+        let kinds = kinds.filter(|kind| {
+            !matches!(
+                kind,
+                EventKind::SessionState | EventKind::CommandStatus | EventKind::RolloutStatus
+            )
+        });
         kinds
             .map(|kind| kind.as_str().to_owned())
             .chain(SessionState::ALL.map(|state| format!("session.{}", state.as_str())))
             .chain(CommandStatus::ALL.map(|status| format!("command.{}", status.as_str())))
+            .chain(RolloutStatus::ALL.map(|status| format!("rollout.{}", status.as_str())))
     }
 }

@@ -11,7 +11,7 @@
 //! - `timers`: operations that become due with time
 //! - `workloads`: sessions, homes, templates and secrets. Each subject has its arguments and handlers.
 //! - `reactions`: what the events of the core do to workloads
-//! - `core`: members, users, tokens, agents, leases and commands
+//! - `core`: members, users, tokens, agents, leases, commands and rollouts
 //! - [`policy`]: all permissions
 //! - `txn`: the only way for a rule to write. It collects the change set.
 //!
@@ -61,6 +61,7 @@ pub mod record {
     pub use crate::core::leases::record::*;
     pub use crate::core::members::record::*;
     pub use crate::core::providers::record::*;
+    pub use crate::core::rollouts::record::*;
     pub use crate::core::tokens::record::*;
     pub use crate::core::users::record::*;
     pub use crate::disk::Disk;

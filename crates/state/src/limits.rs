@@ -90,6 +90,16 @@ pub const MAX_ENDED_COMMAND_BYTES_EACH: u64 = 8 << 20;
 pub const MAX_ENDED_COMMAND_BYTES: u64 = 256 << 20;
 /// Time for which a result stays in spite of these limits, so that its sender can read it.
 pub const MIN_RESULT_RETENTION_MS: u64 = 60_000;
+/// Maximum number of agents of a rollout. Its start and its removal are one change set each.
+pub const MAX_ROLLOUT_AGENTS: usize = 50_000;
+/// Maximum number of rollouts per user. Beyond it, the oldest ended one is deleted.
+pub const MAX_ROLLOUTS_EACH: usize = 1_000;
+/// The same for their bytes: the payloads, and [`ROLLOUT_AGENT_BYTES`] for each agent.
+pub const MAX_ROLLOUT_BYTES_EACH: u64 = 128 << 20;
+/// Size of a recipient with its command.
+pub const ROLLOUT_AGENT_BYTES: u64 = 1 << 10;
+/// Time for which a started command of a rollout keeps its place while no replica can continue it. Covers a reboot.
+pub const ABANDONED_TIMEOUT_MS: u64 = 300_000;
 /// Maximum number of sessions per `PlaceQueued`, which bounds the time to apply it.
 pub const MAX_PLACED_AT_ONCE: usize = 256;
 /// Maximum number of tags per session.

@@ -153,6 +153,11 @@ impl State {
         if let Some(dead) = &op.replaces {
             self.check_replaceable(dead, name)?;
         }
+        if let Some(name) = name
+            && scope.enrolment().is_some()
+        {
+            agents::check_room(self, name)?;
+        }
         if let Some(node) = &op.node {
             self.check_new_node(node, name, op.replaces.as_ref())?;
         }
@@ -268,6 +273,10 @@ pub(crate) fn join(txn: &mut Txn<'_>, op: &JoinMachine) -> Applied {
         }
         if let (Some(name), Some(token)) = (&name, &op.agent_token) {
             add_agent_token(txn, name, token, created_by)?;
+            let scope = txn.state().join_token(&op.token, txn.now().0);
+            if let Some(enrolment) = scope.and_then(|(_, scope)| scope.enrolment()).cloned() {
+                agents::enrol(txn, name, &enrolment);
+            }
         }
     }
     if let Some((_, scope)) = txn.state().join_token(&op.token, txn.now().0) {

@@ -12,14 +12,15 @@ use regent_types::keys::Keyring;
 use regent_types::level::Since;
 use regent_types::{
     AgentId, CandidateId, CommandId, Epoch, FencingToken, HomeId, HomeName, LeaseName, NodeId, Principal,
-    ProviderName, ReplicaName, RepositoryId, Revision, SessionName, StoreId, TemplateName, TokenId, UserName,
+    ProviderName, ReplicaName, RepositoryId, Revision, RolloutName, SessionName, StoreId, TemplateName,
+    TokenId, UserName,
 };
 use serde::{Deserialize, Serialize};
 
 pub use crate::core::agents::RegisterAgent;
 pub use crate::core::agents::connections::{AgentConnected, Resign};
 pub use crate::core::agents::copies::RefuseCopy;
-pub use crate::core::agents::reports::AgentFolders;
+pub use crate::core::agents::reports::{AgentDescribed, AgentFolders};
 pub use crate::core::cluster::browser_access::FinishOrder;
 pub use crate::core::cluster::quotas::ChangeQuota;
 pub use crate::core::cluster::{AuditedRequest, InitCluster};
@@ -31,9 +32,10 @@ pub use crate::core::members::AdmitMember;
 pub use crate::core::providers::link::{LinkAccounts, LinkedUsers};
 pub use crate::core::providers::names::NameClaim;
 pub use crate::core::providers::{SignIn, SignOut, VerifiedAccount};
+pub use crate::core::rollouts::requests::StartRollout;
 pub use crate::core::tokens::CreateToken;
 pub use crate::core::users::CreateUser;
-use crate::core::{agents, cluster, commands, leases, logins, members, providers, tokens, users};
+use crate::core::{agents, cluster, commands, leases, logins, members, providers, rollouts, tokens, users};
 use crate::disk::Disk;
 use crate::level::LATEST_LEVEL;
 pub use crate::machines::{JoinMachine, JoinedMachine, NewNode};
@@ -297,6 +299,8 @@ pub enum Operation {
     SetLeasePrefix {
         prefix: LeaseName,
         holders: BTreeSet<Principal>,
+        #[serde(with = "Since::<3>")]
+        readers: BTreeSet<UserName>,
     },
     /// Removes the reservation of a prefix.
     DeleteLeasePrefix { prefix: LeaseName },
@@ -522,6 +526,24 @@ pub enum Operation {
     /// Releases the lease of a replica that stops in order, and takes back the commands that it has not started.
     #[serde(serialize_with = "Since::<3>::variant")]
     Resign(Resign),
+    /// Starts a rollout, or returns the one with this name and content.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    StartRollout(StartRollout),
+    /// Takes the steps of a rollout that no other operation has taken.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    AdvanceRollout(RolloutName),
+    /// Cancels a rollout, and asks its commands to stop.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    CancelRollout(RolloutName),
+    /// Runs the failed commands of a rollout again, and continues it.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    RetryRollout(RolloutName),
+    /// Deletes a rollout that has ended, with its commands.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    DeleteRollout(RolloutName),
+    /// Records the labels and the metadata that an agent gives itself.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    AgentDescribed(AgentDescribed),
 }
 
 impl Operation {
@@ -699,6 +721,12 @@ impl Operation {
             Self::CancelCommand { id } => commands::requests::cancel(txn, id),
             Self::RetryCommand { id } => commands::requests::retry(txn, id),
             Self::DeleteCommand(id) => commands::requests::delete(txn, id),
+            Self::StartRollout(op) => rollouts::requests::start(txn, op),
+            Self::AdvanceRollout(name) => rollouts::advance(txn, name),
+            Self::CancelRollout(name) => rollouts::requests::cancel(txn, name),
+            Self::RetryRollout(name) => rollouts::requests::retry(txn, name),
+            Self::DeleteRollout(name) => rollouts::requests::delete(txn, name),
+            Self::AgentDescribed(op) => agents::reports::described(txn, op),
             Self::AcquireLease { name, holder, ttl_ms } => leases::acquire(txn, name, holder, *ttl_ms),
             Self::ReleaseLease { name, token } => leases::release(txn, name, *token),
             Self::RevokeLease { name, reason } => leases::revoke(txn, name, reason),
@@ -730,7 +758,11 @@ impl Operation {
             Self::RaiseFeatureLevel { level } => cluster::raise_level(txn, *level),
             Self::AuditedRequest(request) => cluster::audit_request(txn, request),
             Self::CorrectTime { offset_ms } => cluster::correct_time(txn, *offset_ms),
-            Self::SetLeasePrefix { prefix, holders } => leases::prefixes::set(txn, prefix, holders),
+            Self::SetLeasePrefix {
+                prefix,
+                holders,
+                readers,
+            } => leases::prefixes::set(txn, prefix, holders, readers),
             Self::DeleteLeasePrefix { prefix } => leases::prefixes::delete(txn, prefix),
             Self::PutProvider(provider) => providers::put(txn, provider),
             Self::DeleteProvider { name } => providers::delete(txn, name),

@@ -10,7 +10,8 @@ use regent_types::{AgentId, LeaseName, Principal, Revision, UserName};
 use crate::actor::Identity;
 use crate::outcome::Rejection;
 use crate::record::{
-    Agent, Command, Home, JoinScope, Lease, Role, SecretOwner, Session, Subject, Template, User, Writers,
+    Agent, Command, Home, JoinScope, Lease, Role, Rollout, SecretOwner, Session, Subject, Template, User,
+    Writers,
 };
 use crate::state::State;
 use crate::store::tables::AnyRecord;
@@ -56,8 +57,12 @@ pub enum Permission<'a> {
     ExportHome(&'a Home),
     AssignHome,
 
-    ListAgents,
+    /// Knowing why agents cannot run a template.
+    DiagnoseAgents,
+    /// Also for its senders.
     ReadAgent(&'a AgentId),
+    /// Its events, the addresses and tokens of its replicas, and the users that it lists.
+    ReadAgentDetails(&'a AgentId),
     RegisterAgent(&'a AgentId),
     /// Setting properties of an agent that the agent itself cannot change.
     PinAgentProperties,
@@ -73,8 +78,10 @@ pub enum Permission<'a> {
     /// Sending an action on sessions as a command.
     SendSessionAction,
     CancelCommand(&'a Command),
-    RetryCommand,
+    RetryCommand(&'a Command),
     DeleteCommand(&'a Command),
+    /// Reading, cancelling, retrying and deleting it. Starting one needs [`Permission::SendCustomAction`] for each of its agents.
+    UseRollout(&'a Rollout),
 
     HoldLease(&'a LeaseName),
     /// Renewing or releasing a lease of this owner.
@@ -307,6 +314,21 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         let sender = command.custom().map(|custom| custom.sender_id);
         user().is_some_and(|user| Some(user.id) == sender)
     };
+    let is_sender_of = |id: &AgentId| {
+        let senders = state.agent(id).and_then(|agent| agent.senders.as_ref());
+        senders
+            .zip(user())
+            .is_some_and(|(senders, user)| senders.contains(user))
+    };
+    let is_reader = |name: &LeaseName| {
+        let readers = state.prefix_of(name).map(|prefix| &prefix.readers);
+        // No prefix opens the leases of a user or an agent.
+        let is_private = name.user().is_some() || name.agent().or_else(|| name.host()).is_some();
+        !is_private
+            && readers
+                .zip(user())
+                .is_some_and(|(readers, user)| readers.contains(&user.name))
+    };
     let while_admitted = |session: &Session| match exclusion(state, session, session.agent.as_ref()) {
         Some(why) if role < Role::Operator => Err(Denial::Other(why)),
         _ => Ok(()),
@@ -331,8 +353,11 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
                     Some(home) => same_as(P::ReadHome(home)),
                     None => operator(false, "watch saves of other users"),
                 },
-                AnyRecord::Repository(_) | AnyRecord::Origin(_) => same_as(P::ActAsCluster),
-                AnyRecord::Agent(agent) => same_as(P::ReadAgent(&agent.id)),
+                AnyRecord::Repository(_) | AnyRecord::Origin(_) | AnyRecord::Recipient(_) => {
+                    same_as(P::ActAsCluster)
+                }
+                AnyRecord::Agent(agent) => same_as(P::ReadAgentDetails(&agent.id)),
+                AnyRecord::Rollout(rollout) => same_as(P::UseRollout(rollout)),
                 AnyRecord::Command(command) => same_as(P::ReadCommand(command)),
                 AnyRecord::Lease(lease) => same_as(P::ListLeases(&lease.owner)),
                 AnyRecord::Candidate(candidate) => same_as(P::ListLeases(&candidate.owner)),
@@ -429,8 +454,12 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::EraseSaves => admin(false, "erase a saved home or an automatic save before it expires"),
         P::AssignHome => operator(false, "assign homes"),
 
-        P::ListAgents => operator(role == Role::Agent, "list agents"),
-        P::ReadAgent(id) => operator(is_agent(id), "read other agents"),
+        P::DiagnoseAgents => operator(role == Role::Agent, "see why agents cannot run a template"),
+        P::ReadAgent(id) => operator(
+            is_agent(id) || is_sender_of(id),
+            "read agents that do not list it as a sender",
+        ),
+        P::ReadAgentDetails(id) => operator(is_agent(id), "read the details of other agents"),
         P::RegisterAgent(id) => operator(is_agent(id), "register other agents"),
         P::PinAgentProperties => operator(false, "set properties of agents"),
         P::ConnectAgent(id) => only(is_agent(id) || role == Role::Admin, &|| {
@@ -448,20 +477,29 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
                 "read commands of other users",
             )
         }
-        P::SendCustomAction(id) => {
-            let senders = state.agent(id).and_then(|agent| agent.senders.as_ref());
-            let is_sender = senders
-                .zip(user())
-                .is_some_and(|(senders, user)| senders.contains(user));
-            only(is_sender || role >= Role::Operator, &|| {
-                format!(
-                    "{who} is not a sender of agent {id}; an operator can change that with `regent agent register {id} --sender`"
-                )
-            })
-        }
+        P::SendCustomAction(id) => only(is_sender_of(id) || role >= Role::Operator, &|| {
+            format!(
+                "{who} is not a sender of agent {id}; an operator can change that with `regent agent register {id} --sender`"
+            )
+        }),
         P::SendSessionAction => operator(false, "send the actions of sessions as commands"),
         P::CancelCommand(command) => operator(has_sent(command), "cancel commands that it has not sent"),
-        P::RetryCommand => operator(false, "retry commands"),
+        P::RetryCommand(command) => {
+            operator(has_sent(command), "retry commands that it has not sent")?;
+            // A retry sends it again, so it needs the same rights.
+            same_as(P::SendCustomAction(&command.agent))?;
+            match state.session_of(command) {
+                Some(session) => same_as(P::UseSession(session)),
+                None => operator(
+                    command.session.is_none(),
+                    "retry commands of sessions that were deleted",
+                ),
+            }
+        }
+        P::UseRollout(rollout) => operator(
+            user().is_some_and(|user| user.id == rollout.sender_id),
+            "use rollouts of other users",
+        ),
         P::DeleteCommand(command) => operator(has_sent(command), "delete commands that it has not sent"),
 
         // Another holder would prevent the agent's own connections from leading.
@@ -492,7 +530,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         P::KeepCandidate(owner) => only(owner == who, &|| format!("the candidate belongs to {owner}")),
         P::ListLeases(owner) => operator(owner == who, "list leases of others"),
         P::ReadLease(lease) => operator(
-            lease.owner == *who || is_reserved(&lease.name),
+            lease.owner == *who || is_reserved(&lease.name) || is_reader(&lease.name),
             "read leases of others",
         ),
         P::WatchLease(name) => operator(

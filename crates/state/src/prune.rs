@@ -3,14 +3,14 @@
 //! The leader proposes it when [`State::needs_prune`] returns true. The retention periods are applied here, in cluster
 //! time. Each operation deletes a limited number of records, which bounds the time to apply it.
 
-use regent_types::{CommandId, HomeId, SessionName, TokenId};
+use regent_types::{CommandId, HomeId, RolloutName, SessionName, TokenId};
 
 use crate::core::commands::trim;
-use crate::core::tokens;
+use crate::core::{rollouts, tokens};
 use crate::limits::ENDED_RETENTION_MS;
 use crate::outcome::{Applied, Outcome};
 use crate::policy::Permission;
-use crate::record::{Command, Home, Timestamp};
+use crate::record::{Command, Home, Rollout, Timestamp};
 use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
@@ -29,6 +29,8 @@ enum Expired {
     Command(CommandId),
     /// The payload and the result of a command.
     Texts(CommandId),
+    /// With its commands.
+    Rollout(RolloutName),
     Session(SessionName),
     Home(HomeId),
     IdempotencyKey([u8; 16]),
@@ -45,6 +47,7 @@ impl State {
     fn next_expired(&self, now: Timestamp) -> Option<Expired> {
         let index = &self.index;
         let command = index.ended_commands.get_min().cloned();
+        let rollout = index.rollouts.ended.get_min().cloned();
         let session = index
             .ended_sessions
             .iter()
@@ -54,6 +57,7 @@ impl State {
         let key = self.recorded.oldest();
         let oldest = [
             command.map(|(at, id)| (at.plus(ENDED_RETENTION_MS), Expired::Command(id))),
+            rollout.map(|(at, name)| (at.plus(ENDED_RETENTION_MS), Expired::Rollout(name))),
             session
                 .and_then(|(_, name)| Some((self.kept_until(self.session(&name)?)?, Expired::Session(name)))),
             index
@@ -75,7 +79,7 @@ impl State {
     }
 }
 
-/// Deletes up to [`MAX_PRUNED`] records and returns their number.
+/// Deletes up to [`MAX_PRUNED`] records, or more with a rollout, and returns their number.
 pub(crate) fn prune(txn: &mut Txn<'_>) -> Applied {
     txn.authorize(Permission::ActAsCluster)?;
     let mut deleted = 0;
@@ -85,6 +89,11 @@ pub(crate) fn prune(txn: &mut Txn<'_>) -> Applied {
         match expired {
             Expired::Command(id) => txn.remove::<Command>(EventKind::CommandDeleted, &id, ""),
             Expired::Texts(id) => trim::trim(txn, &id),
+            Expired::Rollout(name) => {
+                let rollout = txn.state().require::<Rollout>(&name)?.clone();
+                rollouts::requests::remove(txn, &rollout);
+                deleted += rollout.counts.total() as usize;
+            }
             Expired::Session(name) => expire(txn, &name),
             Expired::Home(id) => {
                 let home = Home::clone(txn.state().require(&id)?);

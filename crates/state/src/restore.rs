@@ -28,6 +28,7 @@ use regent_types::{ClusterId, LeaseName, NodeId, Revision, TokenId, UserName};
 use crate::actor::Actor;
 use crate::core::agents::connections;
 use crate::core::leases::queue;
+use crate::core::rollouts;
 use crate::core::{commands, tokens};
 use crate::level::supported_level;
 use crate::meta::Leadership;
@@ -195,6 +196,8 @@ impl State {
         end_connections(&mut txn);
         revoke_host_leases(&mut txn);
         fail_commands(&mut txn);
+        // The former cluster may have continued them, and run newer ones, after the backup.
+        rollouts::halt_all(&mut txn, REASON);
         replace_tokens(&mut txn, options, admin);
 
         let changes = codec::encode(supported_level(), &journal.finish(&draft, supported_level()));

@@ -5,9 +5,10 @@
 //! the operation is evaluated, so a late or duplicate proposal is harmless.
 
 use regent_types::duration::HumanDuration;
-use regent_types::{CommandId, Revision, SessionName};
+use regent_types::{CommandId, Revision, RolloutName, SessionName};
 
 use crate::core::commands::delivery;
+use crate::core::rollouts;
 use crate::limits::MAX_PREFETCHES;
 use crate::operation::{Operation, SessionOperation};
 use crate::record::{AfterStop, Agent, Session, SessionState, SessionTimer, Timestamp};
@@ -107,6 +108,7 @@ impl Search<'_> {
         let state = self.state;
         match timer {
             Timer::CommandStop(id) => self.command(at, id),
+            Timer::Rollout(name) => self.rollout(name),
             Timer::Session(timer, name) => {
                 if let Some(session) = state.session(name) {
                     self.session(at, *timer, session);
@@ -246,6 +248,18 @@ impl Search<'_> {
                 changed,
                 Operation::CommandOverdue { id, changed },
             );
+        }
+    }
+
+    fn rollout(&mut self, name: &RolloutName) {
+        let Some(rollout) = self.state.rollout(name) else {
+            return;
+        };
+        if rollouts::next_step(self.state, name, Timestamp(self.now)).is_some() {
+            let operation = Operation::AdvanceRollout(name.clone());
+            self.push(format!("rollout {name}"), 0, rollout.changed, operation);
+        } else {
+            self.continues_at(rollout.expires_at.0);
         }
     }
 

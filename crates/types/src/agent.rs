@@ -298,8 +298,11 @@ pub struct Agent<Json = Value> {
     /// Progress of its drain; absent unless it is being drained, and in events.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain: Option<DrainStatus>,
-    /// Labels that sessions can request.
+    /// All labels, by which lists and rollouts select it. Sessions can request those of its registration.
     pub labels: BTreeMap<String, String>,
+    /// Part of `labels` that the agent has given itself.
+    #[serde(default)]
+    pub own_labels: BTreeMap<String, String>,
     /// Names of the shared folders that it offers.
     #[serde(default)]
     pub folders: Vec<String>,

@@ -1,6 +1,9 @@
 //! REST bodies of `/auth`, `/users` and `/tokens`. Types that contain passwords or token secrets hide all fields in
 //! `Debug`, so that no log shows them.
 
+use std::collections::BTreeMap;
+
+use crate::agent::Senders;
 use serde::{Deserialize, Serialize};
 
 use crate::lenient::{self, Fallback};
@@ -184,8 +187,9 @@ pub struct UserList {
 pub struct CreateUser {
     /// Unique name.
     pub username: UserName,
-    /// Password of 8 to 256 characters.
-    pub password: String,
+    /// Password of 8 to 256 characters [default: none]. A user without one cannot log in, and gets its tokens from an admin.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password: Option<String>,
     /// Role of the user: `user`, `operator` or `admin` [default: `user`].
     #[serde(default = "user_role")]
     pub role: Role,
@@ -291,6 +295,12 @@ pub struct CreateToken {
     /// Number of agents that a join token for `agent:PREFIX*` admits, up to 1,000 [default: 1].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uses: Option<u32>,
+    /// Labels that each agent gets which a join token for `agent:` admits. They count as an operator's.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Senders that each such agent gets. The users must exist.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub senders: Option<Senders>,
     /// Description of up to 256 bytes, shown in lists.
     #[serde(default)]
     pub description: String,
@@ -329,6 +339,12 @@ pub struct ApiToken {
     /// Number of agents that a join token for agents still admits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uses: Option<u32>,
+    /// Labels that a join token gives to its agents.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Senders that a join token gives to its agents.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub senders: Option<Senders>,
     /// Role that the token grants; absent for a join token, whose rights follow from `join`.
     #[serde(
         default,

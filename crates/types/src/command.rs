@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::duration::HumanDuration;
 use crate::lenient::{self, Fallback};
-use crate::{AgentId, CommandId, ReplicaName, Revision, SessionName, Time, UserName};
+use crate::{AgentId, CommandId, ReplicaName, Revision, RolloutName, SessionName, Time, UserName};
 
 /// Maximum size of a payload or result, in bytes of JSON.
 pub const MAX_JSON_BYTES: usize = 512 << 10;
@@ -141,6 +141,9 @@ pub struct Command<Json = Value> {
     /// User who has sent it; `null` unless its action is a custom one.
     #[serde(default)]
     pub sender: Option<UserName>,
+    /// Rollout that it belongs to; `null` if none.
+    #[serde(default)]
+    pub rollout: Option<RolloutName>,
     /// Status of the current run.
     #[serde(deserialize_with = "lenient::or_unknown")]
     pub status: CommandStatus,

@@ -8,6 +8,7 @@ use crate::auth::User;
 use crate::command::Command;
 use crate::lease::Lease;
 use crate::lenient;
+use crate::rollout::Rollout;
 use crate::session::Session;
 use crate::template::Template;
 use crate::{Revision, Time};
@@ -51,6 +52,7 @@ pub enum Change {
     /// `active_sessions` is always 0, because events do not contain it.
     Agent(Box<Agent>),
     Command(Box<Command>),
+    Rollout(Box<Rollout>),
     /// A lease was granted, or is held at the start of a watch.
     Lease(Box<Lease>),
     Template(Box<Template>),
@@ -78,6 +80,7 @@ impl Event {
                 lenient::from_value(record).map(Change::Agent)
             }
             (("command", _), _) => lenient::from_value(record).map(Change::Command),
+            (("rollout", _), _) => lenient::from_value(record).map(Change::Rollout),
             (("lease", _), _) => lenient::from_value(record).map(Change::Lease),
             (("template", _), _) => lenient::from_value(record).map(Change::Template),
             (("user", _), _) => lenient::from_value(record).map(Change::User),

@@ -23,7 +23,9 @@ pub use command::{
     WakeSession,
 };
 pub use parse::{Envelope, FrameError};
-pub use report::{Ack, Complete, DiskReport, Exit, FailedFrame, HomeSize, Homes, Progress, SessionReport};
+pub use report::{
+    Ack, Complete, Describe, DiskReport, Exit, FailedFrame, HomeSize, Homes, Progress, SessionReport,
+};
 
 /// Version of the protocol that this crate implements.
 pub const PROTOCOL: u32 = 3;
@@ -92,6 +94,8 @@ pub enum AgentFrame {
     Failed(FailedFrame),
     /// The state of a session changed without a command, for example because its program exited.
     Status(SessionReport),
+    /// Labels and metadata of the agent. Only those of the leading connection count.
+    Describe(Describe),
     /// Homes of the agent. The leader sends all of them after `welcome`, in as many frames as it needs.
     Homes(Homes),
     /// Size of a persistent home whose session has ended.

@@ -180,6 +180,14 @@ text_id!(
     |t| is_word(t, 64)
 );
 text_id!(
+    /// Name of a rollout.
+    RolloutName,
+    "rollout name",
+    "1 to 128 letters, digits, `.`, `_` or `-`, beginning with a letter or digit",
+    "^[A-Za-z0-9][A-Za-z0-9._-]{0,127}$",
+    |t| is_word(t, 128)
+);
+text_id!(
     /// Name of a template: 1 to 63 lower-case letters, digits, `.`, `_` or `-`.
     TemplateName,
     "template name",

@@ -121,6 +121,9 @@ pub struct SetLeasePrefix {
     /// Ids of agents.
     #[serde(default)]
     pub agents: Vec<AgentId>,
+    /// Users who may read and watch these leases, but not acquire them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub readers: Vec<UserName>,
 }
 
 /// A reserved lease prefix. Only the listed users and agents, operators and admins can acquire leases whose names
@@ -134,6 +137,9 @@ pub struct LeasePrefix {
     pub users: Vec<UserName>,
     /// Ids of agents.
     pub agents: Vec<AgentId>,
+    /// Users who may read and watch these leases, but not acquire them.
+    #[serde(default)]
+    pub readers: Vec<UserName>,
 }
 
 /// Response to `GET /lease-prefixes`.

@@ -33,6 +33,7 @@ pub mod problem;
 pub mod provider;
 pub mod quantity;
 mod resources;
+pub mod rollout;
 pub mod save;
 pub mod secret;
 pub mod session;
@@ -42,8 +43,8 @@ pub mod time;
 
 pub use id::{
     AgentId, CandidateId, ClusterId, CommandId, Epoch, FencingToken, HomeId, HomeName, IdError, LeaseName,
-    NodeId, Principal, ProviderName, ReplicaName, RepositoryId, Revision, SaveId, SecretName, SessionId,
-    SessionName, SnapshotName, StartId, StoreId, TemplateName, TokenId, UserId, UserName,
+    NodeId, Principal, ProviderName, ReplicaName, RepositoryId, Revision, RolloutName, SaveId, SecretName,
+    SessionId, SessionName, SnapshotName, StartId, StoreId, TemplateName, TokenId, UserId, UserName,
 };
 pub use log_time::LogTime;
 pub use problem::{Code, FieldError, Problem};

@@ -40,6 +40,8 @@ pub enum Code {
     LeasePrefixNotFound,
     /// 404: the secret does not exist.
     SecretNotFound,
+    /// 404: the rollout does not exist.
+    RolloutNotFound,
     /// 404: the template does not exist.
     TemplateNotFound,
     /// 404: the user does not exist.
@@ -131,6 +133,7 @@ impl Code {
             | Self::LeaseNotFound
             | Self::LeasePrefixNotFound
             | Self::SecretNotFound
+            | Self::RolloutNotFound
             | Self::TemplateNotFound
             | Self::UserNotFound
             | Self::ProviderNotFound
@@ -182,6 +185,7 @@ impl Code {
             Self::LeaseNotFound => "No such lease",
             Self::LeasePrefixNotFound => "No such lease prefix",
             Self::SecretNotFound => "No such secret",
+            Self::RolloutNotFound => "No such rollout",
             Self::TemplateNotFound => "No such template",
             Self::UserNotFound => "No such user",
             Self::ProviderNotFound => "No such identity provider",

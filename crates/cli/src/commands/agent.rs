@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use clap::Subcommand;
-use regent_client::{Client, SessionFilter};
+use regent_client::{AgentFilter, Client, SessionFilter};
 use regent_types::Code;
 use regent_types::agent::{
     Agent, AgentStatus, Capacity, CommandQueue, DrainAgent, RegisterAgent, SchedulingState, Senders,
@@ -26,8 +26,15 @@ not set here. It cannot change the others, except to lower its capacity.";
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Run(LinuxOnly),
-    /// List agents.
-    List,
+    /// List agents. A user sees those that list her as a sender.
+    List {
+        /// Show only agents with this label; repeatable, and they must have all.
+        #[arg(long = "label", value_name = "KEY=VALUE", value_parser = pairs::label)]
+        labels: Vec<(String, String)>,
+        /// Show only agents of this region.
+        #[arg(long, value_name = "NAME")]
+        region: Option<String>,
+    },
     /// Show an agent.
     Get {
         /// ID of the agent.
@@ -44,8 +51,8 @@ pub(crate) enum Command {
         /// Region that sessions can request.
         #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
         region: String,
-        /// Label that sessions can request; repeatable, replaces all existing labels.
-        #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
+        /// Label that sessions and rollouts can select; repeatable, replaces all labels of operators.
+        #[arg(long = "label", value_name = "KEY=VALUE", value_parser = pairs::label)]
         labels: Vec<(String, String)>,
         /// Maximum number of sessions.
         #[arg(long, value_name = "N")]
@@ -124,14 +131,7 @@ pub(crate) enum Command {
     },
 }
 
-fn label(text: &str) -> Result<(String, String), String> {
-    match text.split_once('=') {
-        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err("a label must be KEY=VALUE".to_owned()),
-    }
-}
-
-fn sender(text: &str) -> Result<Senders, String> {
+pub(super) fn sender(text: &str) -> Result<Senders, String> {
     let mut senders = Senders::default();
     if let Some(group) = text.strip_prefix("group:") {
         senders.groups.push(group.to_owned());
@@ -143,7 +143,16 @@ fn sender(text: &str) -> Result<Senders, String> {
     Ok(senders)
 }
 
-const COLUMNS: [&str; 13] = [
+/// Returns `None` without `--sender`.
+pub(super) fn all_senders(flags: Vec<Senders>) -> Option<Senders> {
+    flags.into_iter().reduce(|mut all, more| {
+        all.users.extend(more.users);
+        all.groups.extend(more.groups);
+        all
+    })
+}
+
+const COLUMNS: [&str; 15] = [
     "ID",
     "PLATFORM",
     "REGION",
@@ -157,6 +166,8 @@ const COLUMNS: [&str; 13] = [
     "GPUS",
     "FOLDERS",
     "COMMANDS",
+    "VERSION",
+    "LABELS",
 ];
 
 fn row(a: &Agent) -> Vec<String> {
@@ -173,6 +184,7 @@ fn row(a: &Agent) -> Vec<String> {
         SchedulingState::Draining => "draining",
         SchedulingState::Unknown => "unknown",
     };
+    let labels = a.labels.iter().map(|(key, value)| format!("{key}={value}"));
     vec![
         a.agent_id.to_string(),
         a.platform.clone(),
@@ -187,6 +199,8 @@ fn row(a: &Agent) -> Vec<String> {
         output::used_of(&a.allocated.gpu, a.capacity.gpu.as_ref()),
         a.folders.join(","),
         a.queue.as_ref().map_or_default(queue),
+        a.metadata["version"].as_str().unwrap_or_default().to_owned(),
+        labels.collect::<Vec<_>>().join(","),
     ]
 }
 
@@ -211,7 +225,11 @@ fn leader(a: &Agent) -> String {
 pub(crate) async fn run(client: &Client, command: Command, format: Format) -> anyhow::Result<()> {
     let one = |agent: Agent| output::record(format, &agent, &COLUMNS, row);
     match command {
-        Command::List => output::records(format, &client.all_agents().await?, &COLUMNS, row),
+        Command::List { labels, region } => {
+            let labels = pairs::unique("--label", labels)?;
+            let agents = client.find_agents(&AgentFilter { labels, region }).await?;
+            output::records(format, &agents, &COLUMNS, row)
+        }
         Command::Get { id } => {
             let agent = client.agent(&id).await?;
             note_gaps(&agent);
@@ -231,11 +249,6 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             senders,
         } => {
             let sets_access = !users.is_empty() || !groups.is_empty();
-            let senders = senders.into_iter().reduce(|mut all, more| {
-                all.users.extend(more.users);
-                all.groups.extend(more.groups);
-                all
-            });
             let agent = RegisterAgent {
                 platform,
                 region,
@@ -249,7 +262,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 allowed_users: sets_access.then_some(users),
                 allowed_groups: sets_access.then_some(groups),
                 allow_all,
-                senders,
+                senders: all_senders(senders),
                 ..RegisterAgent::new(id)
             };
             one(client.register_agent(&agent).await?)

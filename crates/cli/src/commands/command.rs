@@ -1,59 +1,24 @@
-//! `regent command`: the commands that the cluster sends to agents.
+//! `regent command`: the commands that the cluster sends to agents, and the rollouts that send one to many.
 
+mod rollout;
+mod send;
 mod show;
 mod wait;
 
-use std::path::Path;
-use std::time::Duration;
-
 use clap::Subcommand;
 use regent_client::{Client, CommandFilter};
-use regent_types::command::{Command as Record, CommandStatus, CreateCommand, MAX_JSON_BYTES};
-use regent_types::duration::HumanDuration;
-use regent_types::json_text::{self, JsonText};
-use regent_types::{AgentId, CommandId, SessionName};
-use serde::de::IgnoredAny;
+use regent_types::command::{Command as Record, CommandStatus};
+use regent_types::rollout::Rollout;
+use regent_types::{AgentId, CommandId, RolloutName, SessionName};
 use serde_json::Value;
 
 use self::show::{COLUMNS, row};
-use crate::input;
 use crate::output::{self, Format};
-
-const SEND_HELP: &str = "\
-A command waits while its agent is offline or cordoned. It can start again if the agent's leader
-fails. You must be an operator, or one of the agent's senders.
-
-With --wait, progress goes to standard error. Ctrl-C ends only the waiting, with exit code 130.
-
-Examples:
-  regent command send greeter greet --payload '{\"name\": \"Ada\"}' --wait
-  regent command send web deploy --timeout 10m --max-attempts 1 --expires-in 1h";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Send a custom action to an agent.
-    #[command(after_help = SEND_HELP)]
-    Send {
-        /// ID of the agent.
-        agent: AgentId,
-        /// Name of the action.
-        action: String,
-        /// Arguments of the action, up to 512 KiB. @FILE reads them from a file, and @- from standard input.
-        #[arg(long, value_name = "JSON", value_parser = payload)]
-        payload: Option<String>,
-        /// Wait for the end of the command and print its result as JSON, or fail with its error.
-        #[arg(long)]
-        wait: bool,
-        /// Ask the handler to stop this long after the command was handed out, such as 10m [default: no limit].
-        #[arg(long, value_name = "DURATION")]
-        timeout: Option<HumanDuration>,
-        /// Start the command at most this often if leaders of the agent fail: 1 to 100 [default: 3].
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
-        max_attempts: Option<u32>,
-        /// Let the command expire unless the agent takes it within this time, such as 1h [default: never].
-        #[arg(long, value_name = "DURATION")]
-        expires_in: Option<HumanDuration>,
-    },
+    /// Send a custom action to an agent, or to all that have a label.
+    Send(send::Send),
     /// List commands in the order in which they were queued.
     List {
         /// Show only commands for this agent.
@@ -62,47 +27,67 @@ pub(crate) enum Command {
         /// Show only commands about this session.
         #[arg(long, value_name = "NAME")]
         session: Option<SessionName>,
+        /// Show only commands of this rollout. An agent has one from its turn on.
+        #[arg(long, value_name = "NAME")]
+        rollout: Option<RolloutName>,
         /// Show only commands with this status, such as pending or failed.
         #[arg(long, value_parser = status)]
         status: Option<CommandStatus>,
+        /// List rollouts, and not commands.
+        #[arg(long, conflicts_with_all = ["agent", "session", "rollout", "status"])]
+        rollouts: bool,
     },
-    /// Show a command with its payload, progress, result and earlier runs.
+    /// Show a command with its payload, progress, result and earlier runs, or a rollout with each of its agents.
     Get {
-        /// ID of the command.
-        id: CommandId,
+        #[command(flatten)]
+        subject: SubjectArgs,
+        /// Wait for the end of the rollout, and fail unless it has completed.
+        #[arg(long, conflicts_with = "id")]
+        wait: bool,
     },
-    /// Cancel a command that waits, or ask the handler of a running one to stop.
-    Cancel {
-        /// ID of the command.
-        id: CommandId,
-    },
-    /// Retry a failed, cancelled or expired command, at the end of its queue.
+    /// Cancel a command that waits, or ask the handler of a running one to stop. The same for all of a rollout.
+    Cancel(SubjectArgs),
+    /// Retry a failed, cancelled or expired command at the end of its queue, or continue a rollout.
     Retry {
-        /// ID of the command.
-        id: CommandId,
+        #[command(flatten)]
+        subject: SubjectArgs,
+        /// Wait for the end of the rollout, and fail unless it has completed.
+        #[arg(long, conflicts_with = "id")]
+        wait: bool,
     },
-    /// Delete commands that have ended, with their payloads and results.
+    /// Delete commands or a rollout that have ended, with their payloads and results.
     Delete {
         /// IDs of the commands.
-        #[arg(required = true, value_name = "ID")]
+        #[arg(required_unless_present = "rollout", value_name = "ID")]
         ids: Vec<CommandId>,
+        /// Name of a rollout.
+        #[arg(long, value_name = "NAME", conflicts_with = "ids")]
+        rollout: Option<RolloutName>,
     },
 }
 
-fn payload(argument: &str) -> Result<String, String> {
-    let text = match argument.strip_prefix('@') {
-        Some(file) => input::read(Path::new(file)).map_err(|error| format!("cannot read {file}: {error}"))?,
-        None => argument.to_owned(),
-    };
-    // Editors on Windows put a byte order mark before the text.
-    let text = text.trim_start_matches('\u{feff}').trim_ascii();
-    if let Err(error) = serde_json::from_str::<IgnoredAny>(text) {
-        return Err(format!(
-            r#"not JSON ({error}); write it like '{{"name": "Ada"}}'"#
-        ));
+#[derive(Debug, clap::Args)]
+#[group(required = true, multiple = false)]
+pub(crate) struct SubjectArgs {
+    /// ID of the command.
+    id: Option<CommandId>,
+    /// Name of a rollout.
+    #[arg(long, value_name = "NAME")]
+    rollout: Option<RolloutName>,
+}
+
+enum Subject {
+    Command(CommandId),
+    Rollout(RolloutName),
+}
+
+impl SubjectArgs {
+    fn parsed(self) -> Subject {
+        match self.id {
+            Some(id) => Subject::Command(id),
+            None => Subject::Rollout(self.rollout.expect("clap requires one of both")),
+        }
     }
-    json_text::check(text, MAX_JSON_BYTES).map_err(|why| format!("the payload {why}"))?;
-    Ok(text.to_owned())
 }
 
 fn status(text: &str) -> Result<CommandStatus, String> {
@@ -114,69 +99,85 @@ fn status(text: &str) -> Result<CommandStatus, String> {
 /// Sends the request and prints the response.
 pub(crate) async fn run(client: &Client, command: Command, format: Format) -> anyhow::Result<()> {
     let one = |record: &Record| output::record(format, record, &COLUMNS, row);
+    let one_rollout = |record: &Rollout| output::record(format, record, &rollout::COLUMNS, rollout::row);
     match command {
-        Command::Send {
-            agent,
-            action,
-            payload,
-            wait,
-            timeout,
-            max_attempts,
-            expires_in,
-        } => {
-            let request = CreateCommand {
-                expires_in,
-                timeout,
-                max_attempts,
-                ..CreateCommand::new(action, JsonText(payload.unwrap_or_default().into()))
-            };
-            if !wait {
-                return one(client
-                    .submit_command(&agent, &request, Duration::ZERO)
-                    .await?
-                    .record());
-            }
-            let completed = wait::send(client, &agent, &request).await?;
-            match format {
-                Format::Table => Ok(output::json(completed.result_text())?),
-                Format::Json => Ok(output::json(completed.text())?),
-                Format::Yaml | Format::Name => one(completed.record()),
-            }
-        }
+        Command::Send(send) => send.run(client, format).await,
+        Command::List { rollouts: true, .. } => output::records(
+            format,
+            &client.all_rollouts(None).await?,
+            &rollout::COLUMNS,
+            rollout::row,
+        ),
         Command::List {
             agent,
             session,
+            rollout,
             status,
+            rollouts: false,
         } => {
+            // A mistyped name must not look like a rollout without commands.
+            if let Some(name) = &rollout {
+                client.rollout(name).await?;
+            }
             let filter = CommandFilter {
                 agent,
                 session,
+                rollout,
                 status,
             };
             output::records(format, &client.all_commands(&filter).await?, &COLUMNS, row)
         }
-        Command::Get { id } => {
-            let command = client.follow_command(&id).await?;
-            match format {
-                Format::Table => show::describe(&command),
-                Format::Json => Ok(output::json(command.text())?),
-                Format::Yaml | Format::Name => one(command.record()),
+        Command::Get { subject, wait } => match subject.parsed() {
+            Subject::Command(id) => {
+                let command = client.follow_command(&id).await?;
+                match format {
+                    Format::Table => show::describe(&command),
+                    Format::Json => Ok(output::json(command.text())?),
+                    Format::Yaml | Format::Name => one(command.record()),
+                }
             }
-        }
-        Command::Cancel { id } => {
-            let command = client.cancel_command(&id).await?;
-            if show::is_stopping(&command) {
-                output::note(&format!(
-                    "command {id} was already handed out, so its handler was only asked to stop, and can still complete; \
-                     `regent command get {id}` shows the outcome"
-                ));
+            Subject::Rollout(name) if wait => rollout::wait(client, client.rollout(&name), format).await,
+            Subject::Rollout(name) => {
+                let record = client.rollout(&name).await?;
+                output::note(&rollout::summary(&record));
+                rollout::show(client, &record, format).await
             }
-            one(&command)
-        }
-        Command::Retry { id } => one(&client.retry_command(&id).await?),
-        Command::Delete { ids } => {
+        },
+        Command::Cancel(subject) => match subject.parsed() {
+            Subject::Command(id) => {
+                let command = client.cancel_command(&id).await?;
+                if show::is_stopping(&command) {
+                    output::note(&format!(
+                        "command {id} was already handed out, so its handler was only asked to stop, and can still complete; \
+                         `regent command get {id}` shows the outcome"
+                    ));
+                }
+                one(&command)
+            }
+            Subject::Rollout(name) => {
+                let record = client.cancel_rollout(&name).await?;
+                if !record.is_settled() {
+                    output::note(&format!(
+                        "the handlers that run were only asked to stop, and can still complete; \
+                         `regent command get --rollout {name}` shows the outcome"
+                    ));
+                }
+                one_rollout(&record)
+            }
+        },
+        Command::Retry { subject, wait } => match subject.parsed() {
+            Subject::Command(id) => one(&client.retry_command(&id).await?),
+            Subject::Rollout(name) if wait => {
+                rollout::wait(client, client.retry_rollout(&name), format).await
+            }
+            Subject::Rollout(name) => one_rollout(&client.retry_rollout(&name).await?),
+        },
+        Command::Delete { ids, rollout } => {
             for id in &ids {
                 client.delete_command(id).await?;
+            }
+            if let Some(name) = &rollout {
+                client.delete_rollout(name).await?;
             }
             Ok(())
         }

@@ -89,6 +89,9 @@ pub(crate) enum PrefixCommand {
         /// Agent that can acquire the leases; repeatable.
         #[arg(long = "agent", value_name = "ID")]
         agents: Vec<AgentId>,
+        /// User who can read and watch the leases, but not acquire them; repeatable.
+        #[arg(long = "reader", value_name = "NAME")]
+        readers: Vec<UserName>,
     },
     /// List reserved prefixes.
     List,
@@ -204,20 +207,34 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
 }
 
 async fn prefix(client: &Client, command: PrefixCommand, format: Format) -> anyhow::Result<()> {
-    const COLUMNS: [&str; 3] = ["PREFIX", "USERS", "AGENTS"];
+    const COLUMNS: [&str; 4] = ["PREFIX", "USERS", "AGENTS", "READERS"];
     let row = |p: &LeasePrefix| {
         let users: Vec<_> = p.users.iter().map(UserName::as_str).collect();
         let agents: Vec<_> = p.agents.iter().map(AgentId::as_str).collect();
-        vec![p.prefix.to_string(), users.join(","), agents.join(",")]
+        let readers: Vec<_> = p.readers.iter().map(UserName::as_str).collect();
+        vec![
+            p.prefix.to_string(),
+            users.join(","),
+            agents.join(","),
+            readers.join(","),
+        ]
     };
     match command {
         PrefixCommand::Set {
             prefix,
             users,
             agents,
+            readers,
         } => {
             let set = client
-                .set_lease_prefix(&prefix, &SetLeasePrefix { users, agents })
+                .set_lease_prefix(
+                    &prefix,
+                    &SetLeasePrefix {
+                        users,
+                        agents,
+                        readers,
+                    },
+                )
                 .await?;
             output::record(format, &set, &COLUMNS, row)
         }

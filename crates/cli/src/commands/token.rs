@@ -2,23 +2,27 @@
 
 use clap::Subcommand;
 use regent_client::Client;
+use regent_types::agent::Senders;
 use regent_types::auth::{ApiToken, CreateToken, Role};
 use regent_types::duration::HumanDuration;
 use regent_types::{TokenId, UserName};
 
+use super::agent;
 use crate::output::{self, Format, or_dash};
+use crate::{join_token, pairs};
 
 /// Default lifetime of a join token: one hour.
 pub const JOIN_TOKEN_LIFETIME: HumanDuration = HumanDuration(60 * 60 * 1_000);
 
 const CREATE_HELP: &str = "\
-A join token admits a single node or agent and is valid for 24h at most. The agent ID may end
-with `*` to match several. An API token expires and is revoked with the token that creates it,
-unless it is permanent.
+A join token admits one node, or as many agents as --uses says, and is valid for 24h at most. The
+agent ID may end with `*` to match several. An API token expires and is revoked with the token that
+creates it, unless it is permanent.
 
 Examples:
   regent token create --description ci --expires-in 12h   API token for the authenticated user
-  regent token create --join 'agent:build-*' > join       Token for `regent agent run --join-token-file join`";
+  regent token create --join 'agent:build-*' > join       Token for `regent agent run --join-token-file join`
+  regent token create --join 'agent:web-*' --uses 200 --label role=web --sender ci";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -40,6 +44,15 @@ pub(crate) enum Command {
         /// Create a join token for a new node (`node`) or agent (`agent:ID`).
         #[arg(long, value_name = "FOR")]
         join: Option<String>,
+        /// Number of agents that a join token for `agent:PREFIX*` admits, up to 1000 [default: 1].
+        #[arg(long, value_name = "N", requires = "join")]
+        uses: Option<u32>,
+        /// Label that each of those agents gets, and cannot change; repeatable.
+        #[arg(long = "label", value_name = "KEY=VALUE", value_parser = pairs::label, requires = "join")]
+        labels: Vec<(String, String)>,
+        /// User, or `group:NAME`, who may send custom actions to those agents; repeatable.
+        #[arg(long = "sender", value_name = "NAME", value_parser = agent::sender, requires = "join")]
+        senders: Vec<Senders>,
     },
     /// List tokens without their secrets.
     List,
@@ -84,6 +97,9 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             expires_in,
             permanent,
             join,
+            uses,
+            labels,
+            senders,
         } => {
             let body = CreateToken {
                 user,
@@ -91,9 +107,16 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 expires_in: expires_in.or(join.is_some().then_some(JOIN_TOKEN_LIFETIME)),
                 permanent,
                 join,
-                uses: None,
+                uses,
+                labels: pairs::unique("--label", labels)?,
+                senders: agent::all_senders(senders),
             };
-            let token = client.create_token(&body).await?;
+            // A machine of a fleet has nothing but this token, so it gets the form with the addresses and the CA.
+            let token = if body.labels.is_empty() && body.senders.is_none() {
+                client.create_token(&body).await?
+            } else {
+                join_token::create(client, &body).await?
+            };
             if let (None, Some(at)) = (body.expires_in, token.expires_at) {
                 output::note(&format!(
                     "this token expires with the one that created it, at {at} at the latest; an operator can \

@@ -27,6 +27,9 @@ pub(crate) enum Command {
         /// File with the password, or `-` for standard input [default: prompt].
         #[arg(long, value_name = "FILE")]
         password_file: Option<PathBuf>,
+        /// Create a user for a service, which cannot log in. Give it a token with `regent token create --user`.
+        #[arg(long, conflicts_with = "password_file")]
+        no_password: bool,
     },
     /// List users.
     List,
@@ -119,8 +122,13 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             role,
             quota,
             password_file,
+            no_password,
         } => {
-            let password = read_password(password_file.as_deref(), "Password: ")?;
+            let password = if no_password {
+                None
+            } else {
+                Some(read_password(password_file.as_deref(), "Password: ")?)
+            };
             let user = client
                 .create_user(&CreateUser {
                     username: name,

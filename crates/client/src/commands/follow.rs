@@ -1,24 +1,15 @@
 //! Follows a command with requests that the node answers when the command changes or ends.
-//!
-//! Each request waits only for [`WAIT_SLICE`], so that the client soon leaves a node that is frozen or cut off. A node may refuse to
-//! wait. The request is then repeated without `wait`, and the next one follows after a pause.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use regent_dial::Backoff;
 use regent_types::command::{Command, CommandStatus, CreateCommand};
 use regent_types::{AgentId, CommandId, json_text};
 use serde::Serialize;
 
 use crate::request::ApiRequest;
 use crate::send::ApiResponse;
-use crate::{Client, Consistency, Error};
-
-/// Time for which one request waits.
-pub(super) const WAIT_SLICE: Duration = Duration::from_secs(5);
-/// Bounds of the pause after a request that did not wait. Refused callers must not load a node much more than waiting ones.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
-const MAX_BACKOFF: Duration = WAIT_SLICE;
+use crate::waiting::Waiting;
+use crate::{Client, Error};
 
 /// The latest known record of a command, with calls that wait for later ones.
 ///
@@ -79,8 +70,7 @@ impl Client {
 impl FollowedCommand {
     fn new(client: &Client, response: &ApiResponse) -> Result<Self, Error> {
         Ok(Self {
-            // A stale node may not know the command yet.
-            client: client.with_consistency(Consistency::Linearizable),
+            client: client.clone(),
             record: response.json()?,
             text: String::from_utf8_lossy(&response.body).into_owned(),
         })
@@ -134,41 +124,16 @@ impl FollowedCommand {
     }
 
     async fn wait(&mut self, until: Until) -> Result<(), Error> {
-        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
-        let mut has_warned = false;
-        let mut pause = Duration::ZERO;
+        let id = self.record.command_id.clone();
+        let mut waiting = Waiting::new(&self.client, ["commands", id.as_str()]);
         while !self.record.status.is_final() {
-            if !pause.is_zero() {
-                tokio::time::sleep(pause).await;
-            }
-            let id = &self.record.command_id;
             let changed_after = (until == Until::Change).then_some(self.record.revision);
-            let request = ApiRequest::get(["commands", id.as_str()]).wait(WAIT_SLICE, changed_after);
-            let started = Instant::now();
-            match self.client.send(request).await {
-                Ok(response) => {
-                    let latest = Self::new(&self.client, &response)?;
-                    let is_changed = latest.record != self.record;
-                    *self = latest;
-                    if is_changed && until == Until::Change {
-                        break;
-                    }
-                    has_warned = false;
-                }
-                // The command goes on, and the caller of `send_command` does not even have its id.
-                Err(error) if error.is_retryable() => {
-                    if !std::mem::replace(&mut has_warned, true) {
-                        tracing::warn!(command = %id, %error, "failed to read the command; retrying");
-                    }
-                }
-                Err(error) => return Err(error),
+            let latest = Self::new(&self.client, &waiting.next(changed_after).await?)?;
+            let is_changed = latest.record != self.record;
+            *self = latest;
+            if is_changed && until == Until::Change {
+                break;
             }
-            let has_waited = started.elapsed() >= WAIT_SLICE / 2;
-            pause = if has_waited {
-                Duration::ZERO
-            } else {
-                backoff.next_long_delay()
-            };
         }
         Ok(())
     }

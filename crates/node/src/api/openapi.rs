@@ -69,12 +69,13 @@ const READ: [Code; 23] = [
     Code::NotServing,
 ];
 
-const WRITE: [Code; 21] = [
+const WRITE: [Code; 22] = [
     Code::MemberNotFound,
     Code::QuotaExceeded,
     Code::UserNotFound,
     Code::TokenNotFound,
     Code::SecretNotFound,
+    Code::RolloutNotFound,
     Code::WrongState,
     Code::AlreadyExists,
     Code::SessionExists,

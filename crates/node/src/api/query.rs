@@ -32,6 +32,19 @@ pub fn parse<T: DeserializeOwned>(query: &str) -> Result<T> {
     })
 }
 
+/// Like [`parse`], but returns the values of one parameter that can be repeated beside the others.
+pub fn parse_with_repeated<T: DeserializeOwned>(query: &str, repeated: &str) -> Result<(T, Vec<String>)> {
+    let pairs = form_urlencoded::parse(query.as_bytes());
+    let (values, others): (Vec<_>, Vec<_>) = pairs.partition(|(name, _)| name == repeated);
+    let others = form_urlencoded::Serializer::new(String::new())
+        .extend_pairs(others)
+        .finish();
+    Ok((
+        parse(&others)?,
+        values.into_iter().map(|(_, value)| value.into_owned()).collect(),
+    ))
+}
+
 /// Consistency of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]

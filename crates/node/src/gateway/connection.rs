@@ -13,6 +13,7 @@
 
 mod command_reports;
 mod commands;
+mod description;
 mod effects;
 mod interim;
 mod leases;
@@ -32,6 +33,7 @@ use regent_types::{CommandId, Epoch, FencingToken, LeaseName, ReplicaName, Revis
 
 use self::commands::Dispatch;
 pub(super) use self::commands::MAX_SENT_AT_ONCE;
+use self::description::Description;
 pub(super) use self::effects::{ConnectionParams, Effect, JoinRequest, JoinResult, Protocol};
 use self::interim::InterimReports;
 use self::streamspace::Streamspace;
@@ -81,6 +83,7 @@ pub(super) struct Connection {
     disconnect_epoch: Option<Epoch>,
     reports: ReportQueues,
     interim: InterimReports,
+    description: Description,
     /// Release of the agent's own lease, which waits for the earlier reports.
     resignation: Option<Operation>,
     dispatch: Dispatch,
@@ -133,6 +136,7 @@ impl Connection {
             disconnect_epoch: None,
             reports: ReportQueues::default(),
             interim: InterimReports::default(),
+            description: Description::default(),
             resignation: None,
             dispatch: Dispatch::default(),
             is_congested: false,
@@ -182,6 +186,7 @@ impl Connection {
                     Some(self.next_ping_at),
                     self.dispatch.next_at,
                     self.interim.next_due(),
+                    self.description.next_due(),
                     self.next_campaign_retry(),
                     self.renewal_retry_at,
                 ]
@@ -267,6 +272,9 @@ impl Connection {
                     Some(AgentFrame::Complete(complete)) if is_custom(state, &complete.command_id) => {
                         let result = payload_member(text, "result").unwrap_or("null");
                         self.on_custom_result(complete, result, epoch, state);
+                    }
+                    Some(AgentFrame::Describe(frame)) if token.is_some() => {
+                        self.on_describe(frame, payload_member(text, "metadata"), epoch, (now, wall), state);
                     }
                     Some(frame) => self.on_frame(frame, epoch, token, (now, wall), state),
                     None => {}
@@ -541,6 +549,7 @@ impl Connection {
                     }
                 }
                 self.report_due(now);
+                self.describe_if_due(now);
                 // `socket` calls `on_state` after each timer, which dispatches due commands.
                 self.dispatch.next_at.take_if(|at| now >= *at);
             }

@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 pub fn of(state: &State, command: &Command) -> String {
     let (text, home_id) = match &command.payload {
         Payload::None | Payload::MeasureHome(_) => ("", None),
-        Payload::Custom(custom) | Payload::Trimmed(custom) => (&*custom.json, None),
+        Payload::Custom(_) | Payload::Trimmed(_) => (state.payload_of(command), None),
         Payload::CreateHome(id) | Payload::UseHome(id) | Payload::RemoveHome(id) => ("", Some(*id)),
     };
     let Some(name) = &command.session else {

@@ -9,7 +9,8 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::{
-    agents, cluster, commands, homes, leases, providers, secrets, sessions, templates, tokens, users,
+    agents, cluster, commands, homes, leases, providers, rollouts, secrets, sessions, templates, tokens,
+    users,
 };
 
 /// A record in the format of its `GET` request.
@@ -43,6 +44,9 @@ pub(super) fn view<'a>(record: &'a AnyRecord, state: &State) -> Option<EventReco
             texts.insert("result", take(&mut command.result));
             json!(command)
         }
+        AnyRecord::Rollout(record) => json!(rollouts::view(record)),
+        // Recipients have no events.
+        AnyRecord::Recipient(_) => return None,
         // Candidates have events of their own.
         AnyRecord::Lease(record) => json!(leases::view(record, None, [])),
         AnyRecord::Candidate(record) => json!(leases::view_candidate(record)),

@@ -57,6 +57,7 @@ pub(crate) async fn set(
     let operation = Operation::SetLeasePrefix {
         prefix,
         holders: users.chain(agents).collect(),
+        readers: body.readers.into_iter().collect(),
     };
     let done = request.propose(operation).await?;
     let record = done.record::<record::LeasePrefix>()?;
@@ -97,5 +98,6 @@ pub(crate) fn view(record: &record::LeasePrefix) -> api::LeasePrefix {
         prefix: record.name.clone(),
         users,
         agents,
+        readers: record.readers.iter().cloned().collect(),
     }
 }

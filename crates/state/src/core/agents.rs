@@ -14,8 +14,10 @@ use crate::outcome::{Applied, Outcome, Rejection, check_limit};
 use crate::policy::Permission;
 use crate::reactions;
 use crate::record::{
-    Agent, Audience, Capabilities, Capacity, FolderIds, Labels, Scheduling, SetByOperator, Subject, Usage,
+    Agent, Audience, Capabilities, Capacity, Enrolment, FolderIds, Labels, Scheduling, SetByOperator,
+    Subject, Usage,
 };
+use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
 
@@ -55,12 +57,12 @@ pub(crate) fn register(txn: &mut Txn<'_>, op: &RegisterAgent) -> Applied {
     let allowed = allowed_after(txn, op)?;
     let senders = senders_after(txn, op)?;
     let Some(old) = txn.state().agent(&op.id).cloned() else {
-        check_limit(txn.state().agents().len(), MAX_AGENTS, "agents")?;
+        check_room(txn.state(), &op.id)?;
         let new = describe(
             Agent {
                 allowed,
                 senders,
-                ..new_agent(txn, op)
+                ..new_agent(txn, &op.id)
             },
             op,
             by_operator,
@@ -133,9 +135,33 @@ fn senders_after(txn: &Txn<'_>, op: &RegisterAgent) -> Result<Option<Arc<Audienc
         .map(Arc::new))
 }
 
-fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
+/// Rejects a new agent beyond the limit.
+pub(crate) fn check_room(state: &State, id: &AgentId) -> Result<(), Rejection> {
+    if state.agent(id).is_some() {
+        return Ok(());
+    }
+    check_limit(state.agents().len(), MAX_AGENTS, "agents")
+}
+
+/// Gives an agent the labels and the senders of its join token, as an operator would. Call [`check_room`] before.
+pub(crate) fn enrol(txn: &mut Txn<'_>, id: &AgentId, enrolment: &Enrolment) {
+    let (kind, mut agent) = match find(txn, id) {
+        Ok(agent) => (EventKind::AgentUpdated, agent),
+        Err(_) => (EventKind::AgentRegistered, new_agent(txn, id)),
+    };
+    if !enrolment.labels.is_empty() {
+        agent.labels.clone_from(&enrolment.labels);
+        agent.set_by_operator.labels = true;
+    }
+    if let Some(senders) = &enrolment.senders {
+        agent.senders = Some(Arc::new(senders.clone()));
+    }
+    txn.put(kind, agent);
+}
+
+fn new_agent(txn: &Txn<'_>, id: &AgentId) -> Agent {
     Agent {
-        id: op.id.clone(),
+        id: id.clone(),
         platform: String::new(),
         region: String::new(),
         capacity: Capacity::default(),
@@ -169,6 +195,7 @@ fn new_agent(txn: &Txn<'_>, op: &RegisterAgent) -> Agent {
         missing: None,
         is_shutting_down: false,
         folder_ids: FolderIds::new(),
+        own_labels: Labels::new(),
     }
 }
 

@@ -7,6 +7,7 @@
 use regent_types::{AgentId, NodeId};
 use serde::{Deserialize, Serialize};
 
+use crate::core::agents;
 use crate::core::tokens::{self, CreateToken};
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
@@ -145,7 +146,15 @@ pub(crate) fn enrol(txn: &mut Txn<'_>, hash: &[u8; 32], op: &CreateToken) -> App
              `regent token create --join agent:{agent}`"
         )));
     }
+    let enrolment = match &join.subject {
+        Subject::Join(scope) => scope.enrolment().cloned(),
+        Subject::User(_) | Subject::Agent(_) => None,
+    };
+    agents::check_room(txn.state(), agent)?;
     let made = tokens::insert(txn, op, join.created_by.clone())?;
+    if let Some(enrolment) = enrolment {
+        agents::enrol(txn, agent, &enrolment);
+    }
     tokens::spend(txn, hash, &format!("used by agent {agent}"));
     Ok(made)
 }

@@ -75,7 +75,20 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateToken) -> Applied {
         Some(Principal::User(name)) => Some(name),
         Some(Principal::Agent(_)) | None => None,
     };
-    insert(txn, op, created_by)
+    let mut op = op.clone();
+    if let Subject::Join(JoinScope::Agent {
+        enrolment: Some(enrolment),
+        ..
+    }) = &mut op.subject
+        && let Some(senders) = &mut Arc::make_mut(enrolment).senders
+    {
+        senders.check("senders.users", "senders.groups")?;
+        // With its id, the entry admits no later user of that name.
+        for (name, id) in &mut senders.users {
+            *id = Some(txn.state().require::<User>(name)?.id);
+        }
+    }
+    insert(txn, &op, created_by)
 }
 
 /// Creates a permanent token for the admin of a new or restored cluster.

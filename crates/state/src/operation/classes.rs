@@ -12,7 +12,10 @@ impl Request {
     pub fn is_urgent(&self) -> bool {
         match self.operation {
             Operation::AgentConnected(_) => false,
-            Operation::Campaign(_) | Operation::ReleaseLease { .. } | Operation::CancelCommand { .. } => true,
+            Operation::Campaign(_)
+            | Operation::ReleaseLease { .. }
+            | Operation::CancelCommand { .. }
+            | Operation::CancelRollout(_) => true,
             _ => matches!(self.caller, Caller::Node(_)),
         }
     }
@@ -55,6 +58,8 @@ impl Operation {
             | Self::CreateUser(_)
             | Self::SetGroups { .. }
             | Self::RegisterAgent(_)
+            | Self::AgentDescribed(_)
+            | Self::StartRollout(_)
             | Self::SetLeasePrefix { .. }
             | Self::PutProvider(_) => true,
             _ => false,

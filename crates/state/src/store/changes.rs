@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use super::idempotency::RecordedResult;
 use super::tables::{AnyKey, AnyRecord, EventKind, Tables};
 use crate::outcome::Applied;
-use crate::record::{Agent, Command, CommandState, Saves, Session};
+use crate::record::{Agent, Command, CommandState, Rollout, Saves, Session};
 use crate::usage::NewUsage;
 
 /// Position in [`ChangeSet::puts`].
@@ -57,7 +57,7 @@ pub(crate) enum Put {
 /// Feature level from which sets leave out the texts of commands, and other large parts that the state before them has.
 pub(crate) const SHORT_FORMS_LEVEL: u32 = 3;
 
-/// A version of a record without a large part that the state before the set has: the metadata of an agent, or the snapshots of a home.
+/// A version of a record without a large part that the state before the set has: the metadata of an agent, the snapshots of a home, or the plan of a rollout.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ShortRecord(AnyRecord);
 
@@ -79,6 +79,11 @@ impl ShortRecord {
                 short.history.automatic.clear();
                 Some(Self(AnyRecord::Saves(Arc::new(short))))
             }
+            (AnyRecord::Rollout(stored), AnyRecord::Rollout(rollout)) if stored.plan == rollout.plan => {
+                let mut short = Rollout::clone(rollout);
+                short.plan = Arc::default();
+                Some(Self(AnyRecord::Rollout(Arc::new(short))))
+            }
             _ => None,
         }
     }
@@ -96,6 +101,10 @@ impl ShortRecord {
                 let history = &mut Arc::make_mut(saves).history;
                 history.snapshots.clone_from(&stored.snapshots);
                 history.automatic.clone_from(&stored.automatic);
+            }
+            AnyRecord::Rollout(rollout) => {
+                let stored = tables.rollout(&rollout.name)?;
+                Arc::make_mut(rollout).plan = stored.plan.clone();
             }
             _ => return None,
         }

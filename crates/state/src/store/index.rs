@@ -9,6 +9,7 @@
 mod commands;
 mod discarded;
 pub(crate) mod load;
+mod rollouts;
 pub(crate) mod texts;
 
 use std::sync::Arc;
@@ -18,24 +19,27 @@ use imbl::{OrdMap, OrdSet};
 
 use regent_types::session::SessionState as StateKind;
 use regent_types::{
-    AgentId, CandidateId, CommandId, HomeId, HomeName, LeaseName, Principal, Revision, SessionName, TokenId,
-    UserId,
+    AgentId, CandidateId, CommandId, HomeId, HomeName, LeaseName, Principal, Revision, RolloutName,
+    SessionName, TokenId, UserId,
 };
 
 use self::commands::OpenCommands;
 use self::discarded::Discarded;
 use self::load::Load;
+use self::rollouts::Rollouts;
 use self::texts::Texts;
 use crate::record::{
-    Agent, ApiToken, Candidate, Command, Home, Lease, Origin, OriginPosition, Saves, Session, SessionTimer,
-    Subject, Timestamp,
+    Agent, ApiToken, Candidate, Command, Home, Lease, Origin, OriginPosition, Recipient, Rollout, Saves,
+    Session, SessionTimer, Subject, Timestamp,
 };
 
 /// A rule that becomes due at some time, and its record. `crate::timers` returns the operation for each.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Timer {
-    /// The expiry or the timeout of a command.
+    /// The expiry or the timeout of a command, or the end of its wait for a lost agent.
     CommandStop(CommandId),
+    /// Due for as long as the rollout has not ended.
+    Rollout(RolloutName),
     Session(SessionTimer, SessionName),
     /// The deadline of a drain.
     Drain(AgentId),
@@ -83,11 +87,12 @@ pub(crate) struct Indexes {
     pub(crate) by_position: OrdMap<QueuePosition, Arc<Command>>,
     /// All commands by session and position.
     pub(crate) by_session: OrdMap<(SessionName, QueuePosition), CommandId>,
-    /// Commands with custom actions by their sender, including ended ones.
+    /// Commands with custom actions by their sender, including ended ones. Without those of rollouts.
     pub(crate) by_sender: OrdMap<UserId, OrdMap<QueuePosition, CommandId>>,
     pub(crate) texts: Texts,
-    /// Ended commands, by end time.
+    /// Ended commands by [`Command::kept_since`].
     pub(crate) ended_commands: OrdSet<(Timestamp, CommandId)>,
+    pub(crate) rollouts: Rollouts,
     pub(crate) homes_of_user: OrdMap<UserId, OrdMap<HomeName, HomeId>>,
     pub(crate) homes_of_agent: OrdMap<AgentId, OrdSet<HomeId>>,
     pub(crate) home_expiry: OrdSet<(Timestamp, HomeId)>,
@@ -291,6 +296,7 @@ impl Indexes {
 
     pub(super) fn change_agent(&mut self, old: Option<&Agent>, new: Option<&Agent>) {
         self.change_load(old.and_then(Load::of), new.and_then(Load::of));
+        self.rollouts.change_agent(old, new);
         let timers: [AgentTimer; 3] = [
             |agent| Some((agent.drain_deadline()?.0, Timer::Drain(agent.id.clone()))),
             |agent| agent.is_draining().then(|| (0, Timer::Move(agent.id.clone()))),
@@ -299,6 +305,19 @@ impl Indexes {
         for timer in timers {
             change_in_set(&mut self.timers, old.and_then(timer), new.and_then(timer));
         }
+    }
+
+    pub(super) fn change_rollout(&mut self, old: Option<&Rollout>, new: Option<&Rollout>) {
+        self.rollouts.change_rollout(old, new);
+        let timer = |rollout: &Rollout| {
+            let is_open = rollout.state.ended_at().is_none();
+            is_open.then(|| (0, Timer::Rollout(rollout.name.clone())))
+        };
+        change_in_set(&mut self.timers, old.and_then(timer), new.and_then(timer));
+    }
+
+    pub(super) fn change_recipient(&mut self, old: Option<&Recipient>, new: Option<&Recipient>) {
+        self.rollouts.change_recipient(old, new);
     }
 
     pub(crate) fn change_load(&mut self, old: Option<Load>, new: Option<Load>) {
@@ -328,7 +347,7 @@ impl Indexes {
             (None, None) => {}
         }
         let new = new.map(Arc::as_ref);
-        let end = |command: &Command| Some((command.state.ended_at()?, command.id.clone()));
+        let end = |command: &Command| Some((command.kept_since()?, command.id.clone()));
         change_in_set(&mut self.ended_commands, old.and_then(end), new.and_then(end));
         self.change_sent_command(old, new);
         self.change_open_command(old, new);
@@ -340,13 +359,16 @@ impl Indexes {
         else {
             return;
         };
+        self.texts.change(old, new);
+        if custom.rollout.is_some() {
+            return;
+        }
         if old.is_none() {
             let sent = self.by_sender.entry(custom.sender_id).or_default();
             sent.insert(command.seq, command.id.clone());
         } else if new.is_none() {
             drop_from_map(&mut self.by_sender, &custom.sender_id, &command.seq);
         }
-        self.texts.change(old, new);
     }
 
     /// Updates the indexes of open commands. Both versions have the same position.
@@ -355,8 +377,12 @@ impl Indexes {
         let old = old.filter(is_open);
         let new = new.filter(is_open);
         self.commands.change(old, new);
-        let timer =
-            |command: &Command| Some((command.next_stop()?.0, Timer::CommandStop(command.id.clone())));
+        let timer = |command: &Command| {
+            let stop_at = command.next_stop().map(|(at, _)| at);
+            let abandoned_at = command.abandoned_at().map(|at| at.0);
+            let first = stop_at.into_iter().chain(abandoned_at).min()?;
+            Some((first, Timer::CommandStop(command.id.clone())))
+        };
         change_in_set(&mut self.timers, old.and_then(timer), new.and_then(timer));
     }
 

@@ -163,7 +163,10 @@ impl State {
             EventRecord::Put(index) => return Ok(put_at(puts, index)?.for_event()),
             EventRecord::Whole(record) => record,
             EventRecord::Command(change) => self.resolve_command(*change, puts)?,
-            EventRecord::Short(short) => short.complete(&self.tables).ok_or(CodecError::Reference)?,
+            EventRecord::Short(short) => short
+                .complete(&self.tables)
+                .ok_or(CodecError::Reference)?
+                .for_event(),
         };
         self.share(&mut record);
         Ok(record)

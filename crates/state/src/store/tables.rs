@@ -197,6 +197,10 @@ tables! {
     Origin(record::Origin) in origins, origin: "reserved session name", Internal, Indexes::change_origin;
     #[since("Since::<2>::variant", "Since::<2>::unit_variant")]
     Secret(record::Secret) in secrets, secret: "secret", SecretNotFound;
+    #[since("Since::<3>::variant", "Since::<3>::unit_variant")]
+    Rollout(record::Rollout) in rollouts, rollout: "rollout", RolloutNotFound, Indexes::change_rollout;
+    #[since("Since::<3>::variant", "Since::<3>::unit_variant")]
+    Recipient(record::Recipient) in recipients: "agent of a rollout", Internal, Indexes::change_recipient;
 }
 
 /// Declares the kinds of events. Each line is `Kind = "name" [removal],`.
@@ -340,10 +344,21 @@ event_kinds! {
     /// The command was cancelled, has expired or has timed out while it was handed out. The reason says which.
     #[serde(serialize_with = "Since::<3>::unit_variant")]
     CommandStopRequested = "command.stop_requested",
+    #[serde(serialize_with = "Since::<3>::unit_variant")]
+    RolloutCreated = "rollout.created",
+    /// The status changed.
+    #[serde(serialize_with = "Since::<3>::unit_variant")]
+    RolloutStatus = "rollout.status",
+    /// The rollout was retried while it ran, or its last command has ended after a cancel.
+    #[serde(serialize_with = "Since::<3>::unit_variant")]
+    RolloutUpdated = "rollout.updated",
+    /// The rollout was deleted with its commands.
+    #[serde(serialize_with = "Since::<3>::unit_variant")]
+    RolloutDeleted = "rollout.deleted" removal,
 }
 
 impl AnyRecord {
-    /// Returns the record without the parts that events omit: icons and manifests are large, and the values of variables and
+    /// Returns the record without the parts that events omit: icons, manifests and payloads of rollouts are large, and the values of variables and
     /// secrets are private.
     pub(crate) fn for_event(mut self) -> Self {
         if let Self::Session(session) = &mut self {
@@ -354,6 +369,9 @@ impl AnyRecord {
         }
         if let Self::Secret(secret) = &mut self {
             *secret = Arc::new(secret.without_value());
+        }
+        if let Self::Rollout(rollout) = &mut self {
+            Arc::make_mut(&mut Arc::make_mut(rollout).plan).payload = arcstr::ArcStr::new();
         }
         self
     }

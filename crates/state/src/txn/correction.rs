@@ -29,6 +29,7 @@ impl Txn<'_> {
             let records: Box<dyn Iterator<Item = AnyRecord>> = match kind {
                 RecordKind::Session if by_ms > 0 => Box::new(sessions_with_deadline(&tables, &index)),
                 RecordKind::Command if by_ms > 0 => Box::new(open_commands(&tables, &index)),
+                RecordKind::Recipient => continue,
                 _ => tables.records(kind),
             };
             for old in records {
@@ -53,6 +54,7 @@ fn sessions_with_deadline(tables: &Tables, index: &Indexes) -> impl Iterator<Ite
     let names = index.timers.iter().filter_map(|(_, timer)| match timer {
         Timer::Session(SessionTimer::MaxDuration | SessionTimer::Idle, _)
         | Timer::CommandStop(_)
+        | Timer::Rollout(_)
         | Timer::Move(_)
         | Timer::HostLost(_)
         | Timer::Transfer(_)

@@ -20,7 +20,7 @@ fn full() -> World {
         &mut world,
         "create s command=start user=alice tags=one,two persistent
          obey a
-         agent away
+         agent away region=far
          command running agent=a
          budget 16Mi",
     );
@@ -48,6 +48,7 @@ fn growth_of(kind: RecordKind) -> Result<&'static str, &'static str> {
         RecordKind::LeasePrefix => Ok("reserve jobs/ user:alice"),
         RecordKind::Provider => Ok("provider new issuer=a"),
         RecordKind::Secret => Ok("secret key value=new"),
+        RecordKind::Rollout | RecordKind::Recipient => Ok("rollout new labels= region=far"),
         // The others begin with a session.
         RecordKind::Session
         | RecordKind::Home

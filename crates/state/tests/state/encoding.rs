@@ -139,6 +139,14 @@ delete-command c7
 budget 1Gi
 progress c7 half
 resign dev
+agent web labels=role:web
+connect web
+describe web labels=version:1
+rollout v1 parallel=1 failures=0
+advance-rollout v1
+retry-rollout v1
+cancel-rollout v1
+delete-rollout v1
 ";
 
 #[test]

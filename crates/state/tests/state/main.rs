@@ -23,6 +23,7 @@ mod properties;
 mod reservations;
 mod restore;
 mod restored;
+mod rollouts;
 mod saves;
 mod secrets;
 mod set_up;

@@ -56,7 +56,7 @@ impl FrameError {
     }
 }
 
-const AGENT_FRAME_TYPES: [&str; 13] = [
+const AGENT_FRAME_TYPES: [&str; 14] = [
     "hello",
     "heartbeat",
     "pong",
@@ -65,6 +65,7 @@ const AGENT_FRAME_TYPES: [&str; 13] = [
     "complete",
     "failed",
     "status",
+    "describe",
     "homes",
     "home_size",
     "lease_campaign",

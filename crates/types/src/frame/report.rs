@@ -1,5 +1,7 @@
 //! Reports of agents about commands and sessions.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -17,6 +19,17 @@ pub struct Ack {
     /// Number of the run [default: the current one].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run: Option<u32>,
+}
+
+/// Payload of `describe`. A field that is present replaces what the agent has said before.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Describe {
+    /// Up to 64 labels. One that an operator has set keeps its value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub labels: Option<BTreeMap<String, String>>,
+    /// Custom JSON of up to 64 KiB, such as the agent's version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metadata: Option<Value>,
 }
 
 /// Payload of `progress`.

@@ -59,6 +59,7 @@ pub(super) fn describe(command: &FollowedCommand) -> anyhow::Result<()> {
         ("Agent", Some(c.agent_id.to_string())),
         ("Replica", c.replica.as_ref().map(ToString::to_string)),
         ("Session", c.session_id.as_ref().map(ToString::to_string)),
+        ("Rollout", c.rollout.as_ref().map(ToString::to_string)),
         ("Action", Some(c.action.clone())),
         ("Sender", c.sender.as_ref().map(ToString::to_string)),
         ("Status", Some(status(c))),

@@ -15,7 +15,7 @@ use super::show;
 use crate::{Interrupted, output};
 
 /// Time that the first request waits. A shorter command needs no other request.
-const FIRST_WAIT: Duration = Duration::from_secs(1);
+pub(super) const FIRST_WAIT: Duration = Duration::from_secs(1);
 /// Time that the first request has after Ctrl-C. Its response contains the id.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of the request that finds out why a command waits.
@@ -27,29 +27,12 @@ pub(super) async fn send(
     agent: &AgentId,
     request: &CreateCommand<JsonText<'_>>,
 ) -> anyhow::Result<FollowedCommand> {
-    let mut interrupted = pin!(async {
-        // Without a handler, Ctrl-C ends the process as usual.
-        if tokio::signal::ctrl_c().await.is_err() {
-            std::future::pending::<()>().await;
-        }
-    });
-    let mut submitted = pin!(client.submit_command(agent, request, FIRST_WAIT));
-    let mut command = tokio::select! {
-        // Installs the handler before the request leaves.
-        biased;
-        () = &mut interrupted => {
-            let advice = format!("the command may have been sent; see `regent command list --agent {agent}`");
-            tokio::time::timeout(RESPONSE_TIMEOUT, submitted).await.map_err(|_| Interrupted(advice))??
-        }
-        command = &mut submitted => {
-            let mut command = command?;
-            tokio::select! {
-                () = interrupted => {}
-                followed = follow(client, &mut command) => followed?,
-            }
-            command
-        }
-    };
+    let submitted = client.submit_command(agent, request, FIRST_WAIT);
+    let if_unanswered = format!("the command may have been sent; see `regent command list --agent {agent}`");
+    let mut command = until_interrupted(submitted, if_unanswered, async |command| {
+        follow(client, command).await
+    })
+    .await?;
     if !command.record().status.is_final() {
         let id = &command.record().command_id;
         let advice = format!("command {id} goes on; `regent command cancel {id}` cancels it");
@@ -57,6 +40,36 @@ pub(super) async fn send(
     }
     command.completed().await?;
     Ok(command)
+}
+
+/// Sends a request, and follows the record of its response until Ctrl-C. Returns the record, which may not have ended.
+pub(super) async fn until_interrupted<R>(
+    request: impl Future<Output = Result<R, regent_client::Error>>,
+    if_unanswered: String,
+    follow: impl AsyncFnOnce(&mut R) -> anyhow::Result<()>,
+) -> anyhow::Result<R> {
+    let mut interrupted = pin!(async {
+        // Without a handler, Ctrl-C ends the process as usual.
+        if tokio::signal::ctrl_c().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+    });
+    let mut request = pin!(request);
+    tokio::select! {
+        // Installs the handler before the request leaves.
+        biased;
+        () = &mut interrupted => {
+            Ok(tokio::time::timeout(RESPONSE_TIMEOUT, request).await.map_err(|_| Interrupted(if_unanswered))??)
+        }
+        record = &mut request => {
+            let mut record = record?;
+            tokio::select! {
+                () = interrupted => {}
+                followed = follow(&mut record) => followed?,
+            }
+            Ok(record)
+        }
+    }
 }
 
 /// Prints each new fact about a command until it has ended.
@@ -99,7 +112,7 @@ async fn facts(client: &Client, command: &Command) -> Vec<String> {
     lines
 }
 
-/// Returns why a command is not handed out, as the end of a sentence. Only operators may read the agent.
+/// Returns why a command is not handed out, as the end of a sentence.
 async fn obstacle(client: &Client, command: &Command) -> String {
     let id = &command.agent_id;
     let unknown = || format!("for agent {id}, or for earlier commands");

@@ -79,6 +79,7 @@ impl Connection {
         self.interim
             .take_all()
             .map(|held| held.into_operation().1)
+            .chain(self.description.take_held())
             .collect()
     }
 

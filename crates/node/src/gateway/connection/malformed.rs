@@ -55,7 +55,7 @@ impl Connection {
         }
     }
 
-    fn refuse(&mut self, reason: &'static str, detail: String, wall: Time) {
+    pub(super) fn refuse(&mut self, reason: &'static str, detail: String, wall: Time) {
         metrics::counter!("regent_agent_frames_ignored_total", "reason" => reason).increment(1);
         tracing::debug!(detail, "ignored a frame");
         let is_regent = self

@@ -50,7 +50,8 @@ impl Connection {
                     self.on_health(heartbeat, epoch, state);
                 }
             }
-            AgentFrame::Pong(_) => {}
+            // That of a standby does not count.
+            AgentFrame::Describe(_) | AgentFrame::Pong(_) => {}
             AgentFrame::Ack(ack) => self.on_ack(ack, epoch, now, state),
             AgentFrame::Progress(progress) => self.on_progress(progress, epoch, now, state),
             AgentFrame::Complete(complete) => self.on_complete(complete, None, epoch, state),

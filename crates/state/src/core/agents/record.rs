@@ -92,6 +92,9 @@ pub struct Agent {
     /// Ids of its shared folders by name, as far as it could read them.
     #[serde(with = "Since::<3>")]
     pub folder_ids: FolderIds,
+    /// Labels from its last `describe`. They select it for rollouts, but never for sessions.
+    #[serde(with = "Since::<3>")]
+    pub own_labels: Labels,
 }
 
 impl Agent {
@@ -111,6 +114,30 @@ impl Agent {
     pub fn leading_replica(&self) -> Option<&ReplicaName> {
         let (replica, _) = self.leader.as_ref()?;
         (!replica.as_str().is_empty()).then_some(replica)
+    }
+
+    /// Returns why a rollout gives it no turn now. The text completes "the agent is".
+    pub fn unavailability(&self) -> Option<&'static str> {
+        if self.scheduling != Scheduling::Eligible {
+            Some("cordoned")
+        } else if !self.is_online() {
+            Some("offline")
+        } else if self.leading().is_none() {
+            Some("without a leader")
+        } else if self.is_silent {
+            Some("not responding")
+        } else {
+            None
+        }
+    }
+
+    /// Returns the value of a label. An operator's comes before the agent's own, and that before one which the agent has registered.
+    pub fn label(&self, key: &str) -> Option<&String> {
+        let registered = self.labels.get(key);
+        if self.set_by_operator.labels && registered.is_some() {
+            return registered;
+        }
+        self.own_labels.get(key).or(registered)
     }
 
     /// Returns the reason why it cannot start sessions although it is online.

@@ -9,7 +9,7 @@ use super::find;
 use crate::limits::cut;
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
-use crate::record::{Agent, Capacity, Disk, FolderIds};
+use crate::record::{Agent, Capacity, Disk, FolderIds, Labels};
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
 
@@ -20,6 +20,26 @@ pub struct AgentFolders {
     pub agent: AgentId,
     pub epoch: Epoch,
     pub ids: FolderIds,
+}
+
+/// Arguments of [`Operation::AgentDescribed`](crate::Operation::AgentDescribed).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names and types of most fields say everything")]
+pub struct AgentDescribed {
+    pub agent: AgentId,
+    pub epoch: Epoch,
+    pub labels: Labels,
+    /// JSON text.
+    pub metadata: String,
+}
+
+/// Records the labels and the metadata that the leading connection gives its agent.
+pub(crate) fn described(txn: &mut Txn<'_>, op: &AgentDescribed) -> Applied {
+    let mut agent = find_led_by(txn, &op.agent, op.epoch)?;
+    agent.own_labels.clone_from(&op.labels);
+    agent.metadata = op.metadata.as_str().into();
+    txn.put_with_reason(EventKind::AgentUpdated, agent, "it has described itself");
+    Ok(Outcome::Done)
 }
 
 /// Updates the capacity that the leading connection reports. It cannot exceed the operator's limit.

@@ -7,14 +7,15 @@
 use std::sync::Arc;
 
 use regent_faults::Fault;
+use regent_types::duration::HumanDuration;
 use regent_types::level::Since;
 use regent_types::{AgentId, CommandId, Epoch, Revision};
 use serde::{Deserialize, Serialize};
 
 use super::{NO_CONNECTION, abort, delete_if_stray, execution, failure, finish, next_run, trim};
 use crate::limits::{
-    ACK_TIMEOUT_MS, ACK_TIMEOUT_V2_MS, MAX_AUTOMATIC_RUNS, MAX_STOP_RUNS, MAX_UNANSWERED, WAIT_INTERVAL_MS,
-    backoff, cut, stop_backoff,
+    ABANDONED_TIMEOUT_MS, ACK_TIMEOUT_MS, ACK_TIMEOUT_V2_MS, MAX_AUTOMATIC_RUNS, MAX_STOP_RUNS,
+    MAX_UNANSWERED, WAIT_INTERVAL_MS, backoff, cut, stop_backoff,
 };
 use crate::outcome::{Applied, Outcome, Rejection};
 use crate::policy::Permission;
@@ -216,7 +217,9 @@ pub(crate) fn failed(
         return completed(txn, report, "{}", None, None, &OutcomeDetails::default());
     }
     let command = reported(txn, &command, details);
-    if let Some(stop) = command.stop().filter(|_| details.is_stopped) {
+    if details.is_stopped
+        && let Some(stop) = command.stop()
+    {
         return Ok(execution::end_stopped(txn, &command, stop.cause, error).into());
     }
     if let Some(command) = reactions::start_failed_here(txn, &command, error, details) {
@@ -260,6 +263,13 @@ pub(crate) fn overdue(txn: &mut Txn<'_>, id: &CommandId, changed: Revision) -> A
             let error = format!("the agent did not finish it within {limit} s");
             Ok(give_up(txn, &command, &error).into())
         }
+        Some(Overdue::Abandoned) => {
+            let error = format!(
+                "no replica has continued it within {}",
+                HumanDuration(ABANDONED_TIMEOUT_MS)
+            );
+            Ok(abort(txn, &command, &error).into())
+        }
         None => Ok(Outcome::Stale),
     }
 }
@@ -285,6 +295,8 @@ pub(crate) enum Overdue {
     Acknowledgement,
     /// The result is overdue.
     Execution,
+    /// It keeps a place of its rollout, and its agent has not been available for too long.
+    Abandoned,
 }
 
 /// Returns the deadline that has passed. Those for reports run only while the connection that carried the command is leading.
@@ -293,6 +305,11 @@ pub(crate) fn due(state: &State, command: &Command, now: Timestamp) -> Option<Ov
         && at <= now.0
     {
         return Some(Overdue::Stop(cause));
+    }
+    if command.abandoned_at().is_some_and(|at| at <= now)
+        && state.agent(&command.agent)?.unavailability().is_some()
+    {
+        return Some(Overdue::Abandoned);
     }
     let (overdue, deadline) = match command.state {
         CommandState::Sent { deadline, .. } => (Overdue::Acknowledgement, deadline),

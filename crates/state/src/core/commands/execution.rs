@@ -24,7 +24,7 @@ use super::{LEVEL, failure, finish};
 use crate::limits::{MAX_EARLIER_RUNS, MAX_RUN_ERROR};
 use crate::record::{Agent, Attempt, Command, CommandState, EndedRun, Execution, RunEnding, Stop, StopCause};
 use crate::state::State;
-use crate::store::tables::EventKind;
+use crate::store::tables::{AnyKey, EventKind};
 use crate::txn::Txn;
 
 pub(crate) mod record;
@@ -70,7 +70,7 @@ pub(super) fn begin_attempt(txn: &Txn<'_>, command: &mut Command, agent: &Agent)
 }
 
 /// Ends a command that is not handed out, and asks the agent to stop any other.
-pub(super) fn request_stop(txn: &mut Txn<'_>, command: &Arc<Command>, cause: StopCause) -> Arc<Command> {
+pub(crate) fn request_stop(txn: &mut Txn<'_>, command: &Arc<Command>, cause: StopCause) -> Arc<Command> {
     let command = lose_if_orphaned(txn, command);
     if command.state.is_final() || command.stop().is_some() {
         return command;
@@ -126,10 +126,16 @@ fn describe_stop(command: &Command, cause: StopCause) -> String {
     }
 }
 
-/// Applies the end of an agent's lease to the commands that were handed out under it.
-pub(super) fn lose_orphaned(txn: &mut Txn<'_>, agent: &AgentId) {
-    for command in custom_commands_out(txn.state(), agent) {
-        lose_if_orphaned(txn, &command);
+/// Applies the ends of leases that a rule has caused to the commands that were handed out under them.
+pub(crate) fn after_rule(txn: &mut Txn<'_>) {
+    let with_changed_lease = txn.written().filter_map(|(key, _)| match key {
+        AnyKey::Lease(name) => name.agent(),
+        _ => None,
+    });
+    for agent in with_changed_lease.collect::<Vec<_>>() {
+        for command in custom_commands_out(txn.state(), &agent) {
+            lose_if_orphaned(txn, &command);
+        }
     }
 }
 

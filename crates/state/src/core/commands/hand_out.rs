@@ -110,17 +110,10 @@ impl State {
     }
 }
 
-/// Applies the ends of leases that a rule has caused, and hands out the commands that it has made deliverable.
+/// Hands out the commands that a rule has made deliverable.
 pub(crate) fn after_rule(txn: &mut Txn<'_>) {
     if txn.state().feature_level() < LEVEL {
         return;
-    }
-    let with_changed_lease = txn.written().filter_map(|(key, _)| match key {
-        AnyKey::Lease(name) => name.agent(),
-        _ => None,
-    });
-    for agent in with_changed_lease.collect::<Vec<_>>() {
-        execution::lose_orphaned(txn, &agent);
     }
     for id in affected(txn) {
         // The hand-out of another command can have changed it.

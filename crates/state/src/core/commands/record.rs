@@ -5,13 +5,16 @@ use std::sync::Arc;
 use arcstr::ArcStr;
 use regent_types::command::CommandStatus;
 use regent_types::level::Since;
-use regent_types::{AgentId, CommandId, Epoch, HomeId, Revision, SessionName, StartId, UserId, UserName};
+use regent_types::{
+    AgentId, CommandId, Epoch, HomeId, Revision, RolloutName, SessionName, StartId, UserId, UserName,
+};
 use serde::{Deserialize, Serialize};
 
 use super::NO_CONNECTION;
 use super::execution::record::{Execution, Stop, StopCause};
 use crate::limits::{
-    CUSTOM_ACTION_TIMEOUT_MS, HIBERNATE_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS,
+    ABANDONED_TIMEOUT_MS, CUSTOM_ACTION_TIMEOUT_MS, HIBERNATE_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS,
+    WAKE_TIMEOUT_MS,
 };
 use crate::store::record::{OVERHEAD, Record};
 use crate::time::{Correct, Correction, Deadline, Timestamp};
@@ -104,6 +107,9 @@ pub struct CustomPayload {
     /// It is here, so that the commands of sessions stay small.
     #[serde(with = "Since::<3>")]
     pub execution: Execution,
+    /// Rollout that it belongs to. That has the JSON text.
+    #[serde(with = "Since::<3>")]
+    pub rollout: Option<RolloutName>,
 }
 
 // With the two counters of its `Arc`, a command fits into an allocation of 224 bytes. The next size is 256.
@@ -136,6 +142,33 @@ impl Command {
 
     pub(crate) fn execution_mut(&mut self) -> Option<&mut Execution> {
         Some(&mut self.custom_mut()?.execution)
+    }
+
+    /// Returns the rollout that it belongs to.
+    pub fn rollout(&self) -> Option<&RolloutName> {
+        self.custom()?.rollout.as_ref()
+    }
+
+    /// Returns true unless it is certain that no handler has started since it joined its queue.
+    pub(crate) fn may_have_started(&self) -> bool {
+        let has_lost_attempt = self.execution().is_some_and(|execution| execution.may_have_run);
+        self.attempts > 0 || self.automatic_runs > 0 || has_lost_attempt
+    }
+
+    /// Returns the time at which a started command of a rollout fails, unless its agent can continue it.
+    pub(crate) fn abandoned_at(&self) -> Option<Deadline> {
+        if self.rollout().is_none() || !self.may_have_started() {
+            return None;
+        }
+        Some(self.backoff()?.after(ABANDONED_TIMEOUT_MS))
+    }
+
+    /// Returns the start of its retention. A command of a rollout has none, because it is removed with that.
+    pub(crate) fn kept_since(&self) -> Option<Timestamp> {
+        if self.rollout().is_some() {
+            return None;
+        }
+        self.state.ended_at()
     }
 
     /// Returns the request to stop its current run.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use regent_types::command::MAX_JSON_BYTES;
 use regent_types::level::Since;
-use regent_types::{AgentId, CommandId, Principal, SessionName};
+use regent_types::{AgentId, CommandId, Principal, SessionName, UserId, UserName};
 use serde::{Deserialize, Serialize};
 
 use super::{NewCommand, cancelled, execution, finish, next_run, queue, trim};
@@ -18,6 +18,7 @@ use crate::reactions;
 use crate::record::{
     Action, Agent, Command, CommandState, CustomPayload, Execution, ExecutionLimits, Payload, StopCause, User,
 };
+use crate::state::State;
 use crate::store::tables::EventKind;
 use crate::txn::Txn;
 
@@ -45,7 +46,7 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateCommand) -> Applied {
     } else {
         txn.authorize(Permission::SendSessionAction)?;
     }
-    check_limits(txn.state().require::<Agent>(&op.agent)?, op)?;
+    check_limits_for(txn.state().require::<Agent>(&op.agent)?, op)?;
     if op.payload.len() > MAX_JSON_BYTES {
         return Err(Rejection::invalid(
             "payload",
@@ -75,25 +76,40 @@ pub(crate) fn create(txn: &mut Txn<'_>, op: &CreateCommand) -> Applied {
     }
 }
 
-fn check_limits(agent: &Agent, op: &CreateCommand) -> Result<(), Rejection> {
-    let ExecutionLimits {
-        timeout_ms,
-        max_attempts,
-    } = op.limits;
+/// Rejects limits that are out of range.
+pub(crate) fn check_limits(limits: ExecutionLimits) -> Result<(), Rejection> {
     for (field, value, max) in [
-        ("timeout", timeout_ms, MAX_SPAN_MS),
-        ("maxAttempts", max_attempts.map(u64::from), MAX_ATTEMPTS.into()),
+        ("timeout", limits.timeout_ms, MAX_SPAN_MS),
+        (
+            "maxAttempts",
+            limits.max_attempts.map(u64::from),
+            MAX_ATTEMPTS.into(),
+        ),
     ] {
-        if value.is_some() && !matches!(op.action, Action::Custom(_)) {
-            return Err(Rejection::invalid(
-                field,
-                "is only for custom actions; remove the field",
-            ));
-        }
         if value.is_some_and(|value| value == 0 || value > max) {
             return Err(Rejection::invalid(field, format!("must be between 1 and {max}")));
         }
     }
+    Ok(())
+}
+
+fn check_limits_for(agent: &Agent, op: &CreateCommand) -> Result<(), Rejection> {
+    let ExecutionLimits {
+        timeout_ms,
+        max_attempts,
+    } = op.limits;
+    if op.limits != ExecutionLimits::default() && !matches!(op.action, Action::Custom(_)) {
+        let field = if timeout_ms.is_some() {
+            "timeout"
+        } else {
+            "maxAttempts"
+        };
+        return Err(Rejection::invalid(
+            field,
+            "is only for custom actions; remove the field",
+        ));
+    }
+    check_limits(op.limits)?;
     // For an agent that is offline, the hand-out checks this.
     let has_no_name = agent.leading().is_some() && agent.leading_replica().is_none();
     match execution::refusal_without_replica(&agent.id, max_attempts) {
@@ -120,12 +136,8 @@ fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
     }
 
     check_queue(txn, &op.agent)?;
-    let Some(Principal::User(sender)) = txn.actor.principal() else {
-        return Err(Rejection::Forbidden(
-            "only users can send custom actions".to_owned(),
-        ));
-    };
-    let sender = txn.state().require::<User>(&sender)?.clone();
+    let sender = sender(txn)?;
+    check_sender_limits(txn, sender.id, &sender.name, op.payload.len())?;
     let payload = CustomPayload {
         json: op.payload.as_str().into(),
         sender: sender.name.clone(),
@@ -134,14 +146,24 @@ fn custom(txn: &mut Txn<'_>, op: &CreateCommand, name: &str) -> Applied {
             limits: op.limits,
             ..Execution::default()
         },
+        rollout: None,
     };
-    trim::check_room(txn.state(), &payload)?;
     if txn.has_limits() {
-        make_room_for(txn, &sender)?;
+        make_room_for(txn, sender.id);
     }
 
     new.expires_at = op.expires_ms.map(|ms| txn.now().plus(ms));
     Ok(queue(txn, new.with(Payload::Custom(Arc::new(payload)))).into())
+}
+
+/// Returns the user who sends a custom action.
+pub(crate) fn sender(txn: &Txn<'_>) -> Result<Arc<User>, Rejection> {
+    let Some(Principal::User(name)) = txn.actor.principal() else {
+        return Err(Rejection::Forbidden(
+            "only users can send custom actions".to_owned(),
+        ));
+    };
+    Ok(txn.state().require::<User>(&name)?.clone())
 }
 
 fn check_queue(txn: &Txn<'_>, agent: &AgentId) -> Result<(), Rejection> {
@@ -158,31 +180,50 @@ fn check_queue(txn: &Txn<'_>, agent: &AgentId) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Rejects a sender with too many open commands. Deletes the oldest ended command of a sender with too many.
-fn make_room_for(txn: &mut Txn<'_>, sender: &User) -> Result<(), Rejection> {
+/// Rejects one more open command of a sender, with a payload of this size, beyond her limits. A rollout counts as one command.
+pub(crate) fn check_sender_limits(
+    txn: &Txn<'_>,
+    sender: UserId,
+    name: &UserName,
+    bytes: usize,
+) -> Result<(), Rejection> {
     let state = txn.state();
-    let Some(ids) = state.index.by_sender.get(&sender.id) else {
+    trim::check_room(state, sender, name, bytes)?;
+    if !txn.has_limits() {
         return Ok(());
-    };
-    // A former operator can have many more.
-    let commands = || {
-        ids.values()
-            .take(MAX_SENT_COMMANDS_EACH)
-            .filter_map(|id| state.command(id))
-    };
-    if commands().filter(|command| !command.state.is_final()).count() >= MAX_OPEN_COMMANDS_EACH {
+    }
+    let commands = sent_by(state, sender).filter(|command| !command.state.is_final());
+    if commands.count() + state.index.rollouts.open_payloads(sender).count() >= MAX_OPEN_COMMANDS_EACH {
         return Err(Rejection::Busy(format!(
-            "user {} has {MAX_OPEN_COMMANDS_EACH} open commands, which is the maximum; wait for their end, or cancel some",
-            sender.name
+            "user {name} has {MAX_OPEN_COMMANDS_EACH} open commands, which is the maximum; wait for their end, or cancel some"
         )));
     }
-    if ids.len() >= MAX_SENT_COMMANDS_EACH
-        && let Some(oldest) = commands().find(|command| command.state.is_final())
-    {
-        let id = oldest.id.clone();
+    Ok(())
+}
+
+/// Deletes the oldest ended command of a sender with too many.
+fn make_room_for(txn: &mut Txn<'_>, sender: UserId) {
+    let state = txn.state();
+    let count = state.index.by_sender.get(&sender).map_or(0, imbl::OrdMap::len);
+    if count < MAX_SENT_COMMANDS_EACH {
+        return;
+    }
+    let oldest = sent_by(state, sender).find(|command| command.state.is_final());
+    if let Some(id) = oldest.map(|command| command.id.clone()) {
         txn.remove::<Command>(EventKind::CommandDeleted, &id, "");
     }
-    Ok(())
+}
+
+/// Returns the commands of a sender with limits, oldest first. A former operator can have many more, which are left out.
+fn sent_by(state: &State, sender: UserId) -> impl Iterator<Item = &Arc<Command>> {
+    let ids = state
+        .index
+        .by_sender
+        .get(&sender)
+        .into_iter()
+        .flat_map(imbl::OrdMap::values);
+    ids.take(MAX_SENT_COMMANDS_EACH)
+        .filter_map(|id| state.command(id))
 }
 
 /// Cancels a custom action, or asks its agent to stop it. Other commands can be cancelled until they are acknowledged, and only a
@@ -221,8 +262,13 @@ pub(crate) fn cancel(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
 
 /// Queues a command again that failed, expired or was cancelled, behind all others.
 pub(crate) fn retry(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
-    txn.authorize(Permission::RetryCommand)?;
     let command = txn.state().require::<Command>(id)?.clone();
+    txn.authorize(Permission::RetryCommand(&command))?;
+    if let Some(rollout) = command.rollout() {
+        return Err(Rejection::WrongState(format!(
+            "command {id} belongs to rollout {rollout}, which decides when it runs; use `regent command retry --rollout {rollout}`"
+        )));
+    }
     match command.state {
         CommandState::Failed { .. } | CommandState::Cancelled { .. } | CommandState::Expired { .. } => {}
         CommandState::Pending { .. }
@@ -248,9 +294,16 @@ pub(crate) fn retry(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
     }
     if let Some(payload) = command.custom() {
         check_queue(txn, &command.agent)?;
-        trim::check_room(txn.state(), payload)?;
+        check_sender_limits(txn, payload.sender_id, &payload.sender, payload.json.len())?;
     }
     reactions::check_retry(txn.state(), &command)?;
+    let command = queue_again(txn, &command);
+    reactions::command_rerun(txn, &command);
+    Ok(command.into())
+}
+
+/// Begins a new run of an ended command, behind all others.
+pub(crate) fn queue_again(txn: &mut Txn<'_>, command: &Command) -> Arc<Command> {
     let now = txn.now();
     let mut next = Command {
         seq: txn.next_seq(),
@@ -260,12 +313,10 @@ pub(crate) fn retry(txn: &mut Txn<'_>, id: &CommandId) -> Applied {
             .expires_at
             .map(|at| now.plus(at.0.saturating_sub(command.queued_at().0))),
         last_error: None,
-        ..next_run(&command, now.after(0))
+        ..next_run(command, now.after(0))
     };
-    execution::close_run(txn, &command, &command.state, &mut next);
-    let command = txn.put(EventKind::CommandStatus, next);
-    reactions::command_rerun(txn, &command);
-    Ok(command.into())
+    execution::close_run(txn, command, &command.state, &mut next);
+    txn.put(EventKind::CommandStatus, next)
 }
 
 /// Deletes a command that has ended.

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use arcstr::ArcStr;
-use regent_types::{AgentId, CommandId};
+use regent_types::{AgentId, CommandId, UserId, UserName};
 
 use crate::limits::{
     HISTORY_PART, MAX_ENDED_COMMAND_BYTES, MAX_ENDED_COMMAND_BYTES_EACH, MAX_OPEN_COMMAND_BYTES_EACH,
@@ -21,14 +21,17 @@ use crate::txn::Txn;
 /// Feature level of [`Payload::Trimmed`].
 pub(super) const LEVEL: u32 = 3;
 
-/// Rejects a payload that is to be queued, unless it fits.
-pub(super) fn check_room(state: &State, payload: &CustomPayload) -> Result<(), Rejection> {
-    let texts = &state.index.texts;
-    let bytes = payload.json.len() as u64;
-    if texts.open.of(payload.sender_id) + bytes > MAX_OPEN_COMMAND_BYTES_EACH {
+/// Rejects a payload of this size that is to be queued, unless it fits.
+pub(super) fn check_room(
+    state: &State,
+    sender: UserId,
+    name: &UserName,
+    bytes: usize,
+) -> Result<(), Rejection> {
+    let of_rollouts: usize = state.index.rollouts.open_payloads(sender).sum();
+    if state.index.texts.open.of(sender) + (of_rollouts + bytes) as u64 > MAX_OPEN_COMMAND_BYTES_EACH {
         return Err(Rejection::Busy(format!(
-            "the open commands of user {} have {} MiB of payloads, which is the maximum; wait for their end, or cancel some",
-            payload.sender,
+            "the open commands of user {name} have {} MiB of payloads, which is the maximum; wait for their end, or cancel some",
             MAX_OPEN_COMMAND_BYTES_EACH >> 20
         )));
     }

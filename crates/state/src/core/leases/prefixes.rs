@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use regent_types::{LeaseName, Principal, Revision};
+use regent_types::{LeaseName, Principal, Revision, UserName};
 
 use crate::limits::{MAX_PREFIX_HOLDERS, MAX_PREFIXES};
 use crate::outcome::{Applied, Outcome, Rejection, check_limit};
@@ -16,7 +16,12 @@ use crate::store::tables::EventKind;
 use crate::txn::Txn;
 
 /// Reserves a prefix, or replaces the users and agents for which it is reserved.
-pub(crate) fn set(txn: &mut Txn<'_>, name: &LeaseName, holders: &BTreeSet<Principal>) -> Applied {
+pub(crate) fn set(
+    txn: &mut Txn<'_>,
+    name: &LeaseName,
+    holders: &BTreeSet<Principal>,
+    readers: &BTreeSet<UserName>,
+) -> Applied {
     txn.authorize(Permission::ReserveLeaseNames)?;
     if ["agent/", "user/"]
         .iter()
@@ -28,12 +33,14 @@ pub(crate) fn set(txn: &mut Txn<'_>, name: &LeaseName, holders: &BTreeSet<Princi
                 .to_owned(),
         ));
     }
-    if holders.len() > MAX_PREFIX_HOLDERS {
-        let message = format!(
-            "must have at most {MAX_PREFIX_HOLDERS} entries, not {}",
-            holders.len()
-        );
-        return Err(Rejection::invalid("users", message));
+    for (field, count) in [("users", holders.len()), ("readers", readers.len())] {
+        if count > MAX_PREFIX_HOLDERS {
+            let message = format!("must have at most {MAX_PREFIX_HOLDERS} entries, not {count}");
+            return Err(Rejection::invalid(field, message));
+        }
+    }
+    for reader in readers {
+        txn.state().require::<User>(reader)?;
     }
     for holder in holders {
         match holder {
@@ -49,6 +56,7 @@ pub(crate) fn set(txn: &mut Txn<'_>, name: &LeaseName, holders: &BTreeSet<Princi
         name: name.clone(),
         holders: holders.clone(),
         changed: Revision(0),
+        readers: readers.clone(),
     };
     Ok(txn.put(EventKind::LeasePrefixSet, prefix).into())
 }
@@ -63,14 +71,14 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &LeaseName) -> Applied {
 
 /// Removes a deleted user or agent from all reservations. The prefixes stay reserved.
 pub(super) fn forget_holder(txn: &mut Txn<'_>, holder: &Principal) {
-    let prefixes = txn.state().lease_prefixes().values();
-    let of_holder: Vec<_> = prefixes
-        .filter(|prefix| prefix.holders.contains(holder))
-        .cloned()
-        .collect();
-    for prefix in of_holder {
-        let mut prefix = LeasePrefix::clone(&prefix);
+    for (_, old) in txn.state().lease_prefixes().clone() {
+        let mut prefix = LeasePrefix::clone(&old);
         prefix.holders.remove(holder);
-        txn.put(EventKind::LeasePrefixSet, prefix);
+        if let Principal::User(name) = holder {
+            prefix.readers.remove(name);
+        }
+        if prefix != *old {
+            txn.put(EventKind::LeasePrefixSet, prefix);
+        }
     }
 }

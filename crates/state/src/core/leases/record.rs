@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use regent_types::{CandidateId, Epoch, FencingToken, LeaseName, NodeId, Principal, ReplicaName, Revision};
+use regent_types::level::Since;
+use regent_types::{
+    CandidateId, Epoch, FencingToken, LeaseName, NodeId, Principal, ReplicaName, Revision, UserName,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::store::record::Record;
@@ -90,6 +93,9 @@ pub struct LeasePrefix {
     pub holders: BTreeSet<Principal>,
     /// Revision of the last change.
     pub changed: Revision,
+    /// Further users who may read and watch these leases.
+    #[serde(with = "Since::<3>")]
+    pub readers: BTreeSet<UserName>,
 }
 
 impl Record for LeasePrefix {

@@ -1,8 +1,12 @@
 //! API tokens and join tokens.
 
+use std::sync::Arc;
+
+use regent_types::level::Since;
 use regent_types::{AgentId, NodeId, Revision, TokenId, UserName};
 use serde::{Deserialize, Serialize};
 
+use crate::record::{Audience, Labels};
 use crate::store::record::Record;
 use crate::time::{Correct, Correction, Timestamp};
 
@@ -111,6 +115,9 @@ pub enum JoinScope {
         pattern: String,
         /// Number of agents that it still admits, from 1.
         uses: u32,
+        /// Properties that those agents get. With `None`, they register themselves.
+        #[serde(with = "Since::<3>")]
+        enrolment: Option<Arc<Enrolment>>,
     },
     /// Admits a node, and removes the dead machine with this name.
     #[display("node-replacing:{_0}")]
@@ -123,7 +130,24 @@ pub enum JoinScope {
     Console,
 }
 
+/// Properties that a join token gives to an agent, as an operator would.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Enrolment {
+    /// Replace the agent's labels, unless they are empty.
+    pub labels: Labels,
+    /// Replace the agent's senders.
+    pub senders: Option<Audience>,
+}
+
 impl JoinScope {
+    /// Returns the properties that it gives to agents.
+    pub fn enrolment(&self) -> Option<&Arc<Enrolment>> {
+        match self {
+            Self::Agent { enrolment, .. } => enrolment.as_ref(),
+            Self::Node | Self::ReplacingNode(_) | Self::ReplacingAgent(_) | Self::Console => None,
+        }
+    }
+
     /// Returns true if an agent with this id may join.
     pub fn admits_agent(&self, id: &str) -> bool {
         match self {

@@ -156,7 +156,7 @@ pub struct Quota {
 }
 
 /// Users and groups that have access to a record.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 pub struct Audience {
     /// Users, with their ids at the time when they were listed. `None` if there was no such user yet.
     pub users: BTreeMap<UserName, Option<UserId>>,

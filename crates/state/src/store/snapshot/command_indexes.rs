@@ -46,10 +46,9 @@ impl CommandIndexBuilder {
                 .push((rank, (name.clone(), command.seq), command.id.clone()));
         }
         index.change_sent_command(None, Some(command));
-        match command.state.ended_at() {
-            Some(at) => self.ended.push((at, command.id.clone())),
-            None => index.change_open_command(None, Some(command)),
-        }
+        index.change_open_command(None, Some(command));
+        self.ended
+            .extend(command.kept_since().map(|at| (at, command.id.clone())));
         self.by_position.push((record.seq, record.clone()));
     }
 

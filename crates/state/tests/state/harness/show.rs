@@ -75,6 +75,8 @@ fn record(record: &AnyRecord) -> String {
             )
         }
         AnyRecord::Secret(r) => format!("secret {}", regent_state::Record::subject(&**r)),
+        AnyRecord::Rollout(r) => format!("rollout {} {:?} {:?}", r.name, r.state, r.counts),
+        AnyRecord::Recipient(r) => format!("{r:?}"),
         AnyRecord::Origin(r) => format!("origin {}", r.name),
         AnyRecord::Repository(r) => format!("repository {}", r.id),
         AnyRecord::Agent(r) => agent(r),

@@ -30,6 +30,7 @@ use regent_types::{
 use super::show;
 use super::world::World;
 
+mod rollouts;
 mod set_up;
 mod settings;
 
@@ -773,6 +774,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
                 (Some(name), None, None) => Subject::User(user(name)),
                 (None, Some(id), None) => Subject::Agent(agent(id)),
                 (None, None, Some(scope)) => Subject::Join(set_up::join_scope(
+                    step,
                     scope,
                     step.raw("uses").map_or(1, |text| text.parse().unwrap()),
                 )),
@@ -1467,6 +1469,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             let op = Operation::SetLeasePrefix {
                 prefix: lease(step),
                 holders: holders.collect(),
+                readers: step.text("readers", "").split_terminator(',').map(user).collect(),
             };
             (op, false)
         }
@@ -1672,7 +1675,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             (op, true)
         }
         "prune" => (Operation::Prune, true),
-        _ => set_up::operation(world, step),
+        _ => rollouts::operation(state, step).unwrap_or_else(|| set_up::operation(world, step)),
     }
 }
 

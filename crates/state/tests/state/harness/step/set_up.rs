@@ -80,7 +80,7 @@ pub(super) fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
 }
 
 /// Parses `node`, `console`, `node-replacing:NAME`, `agent-replacing:NAME` or a pattern for agents.
-pub(super) fn join_scope(text: &str, uses: u32) -> JoinScope {
+pub(super) fn join_scope(step: &Step<'_>, text: &str, uses: u32) -> JoinScope {
     match text.split_once(':') {
         Some(("node-replacing", name)) => JoinScope::ReplacingNode(agent(name)),
         Some(("agent-replacing", name)) => JoinScope::ReplacingAgent(agent(name)),
@@ -89,6 +89,15 @@ pub(super) fn join_scope(text: &str, uses: u32) -> JoinScope {
         _ => JoinScope::Agent {
             pattern: text.to_owned(),
             uses,
+            enrolment: step.raw("senders").map(|names| {
+                std::sync::Arc::new(regent_state::record::Enrolment {
+                    labels: super::labels(step.raw("labels")),
+                    senders: Some(regent_state::record::Audience::new(
+                        names.split(',').map(super::user),
+                        [],
+                    )),
+                })
+            }),
         },
     }
 }

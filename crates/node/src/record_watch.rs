@@ -1,34 +1,42 @@
-//! Wakes the requests that wait for a command, each only for its own. Otherwise every commit would wake all of them.
+//! Wakes the requests that wait for a command or a rollout, each only for its own. Otherwise every commit would wake all of them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use regent_types::CommandId;
+use regent_types::{CommandId, RolloutName};
 use tokio::sync::watch;
 
-/// Commands for which requests wait at this node. Cheap to clone.
-#[derive(Clone, Default)]
-pub struct CommandWatch(Arc<Mutex<BTreeMap<CommandId, watch::Sender<()>>>>);
+/// A record for which a request can wait.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Watched {
+    Command(CommandId),
+    /// Also woken by the events of its commands.
+    Rollout(RolloutName),
+}
 
-/// Interest of one request in a command. It ends on drop.
+/// Records for which requests wait at this node. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct RecordWatch(Arc<Mutex<BTreeMap<Watched, watch::Sender<()>>>>);
+
+/// Interest of one request in a record. It ends on drop.
 pub struct Subscription<'a> {
-    watch: &'a CommandWatch,
-    id: CommandId,
-    /// Marked as changed by each later event of the command, and when this node has missed events.
+    watch: &'a RecordWatch,
+    id: Watched,
+    /// Marked as changed by each later event of the record, and when this node has missed events.
     pub changes: watch::Receiver<()>,
 }
 
-impl CommandWatch {
-    pub fn subscribe(&self, id: &CommandId) -> Subscription<'_> {
+impl RecordWatch {
+    pub fn subscribe(&self, id: Watched) -> Subscription<'_> {
         Subscription {
             watch: self,
             id: id.clone(),
-            changes: self.0.lock().entry(id.clone()).or_default().subscribe(),
+            changes: self.0.lock().entry(id).or_default().subscribe(),
         }
     }
 
-    pub(crate) fn wake(&self, id: &CommandId) {
+    pub(crate) fn wake(&self, id: &Watched) {
         if let Some(sender) = self.0.lock().get(id) {
             sender.send_replace(());
         }
@@ -58,9 +66,9 @@ mod tests {
 
     #[test]
     fn request_is_woken_only_for_its_command() {
-        let watch = CommandWatch::default();
-        let [one, other] = ["a", "b"].map(|id| CommandId::new(id).unwrap());
-        let (first, second) = (watch.subscribe(&one), watch.subscribe(&one));
+        let watch = RecordWatch::default();
+        let [one, other] = ["a", "b"].map(|id| Watched::Command(CommandId::new(id).unwrap()));
+        let (first, second) = (watch.subscribe(one.clone()), watch.subscribe(one.clone()));
         watch.wake(&other);
         assert!(!first.changes.has_changed().unwrap());
         drop(first);
