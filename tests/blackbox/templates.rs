@@ -73,7 +73,7 @@ async fn catalogue_applies_despite_its_invalid_files() {
     assert!(table.lines().all(|line| line.len() < 120), "{table}");
     for expected in [
         "broken.yaml: ",
-        "open.yaml: template open: ",
+        "open.yaml:1: template open: ",
         "did you mean `allowedUsers`?",
         "index.yaml, ",
         "popular.json: skipped",

@@ -114,6 +114,8 @@ pub(crate) enum Command {
     /// Manage identity providers, through which users and jobs log in.
     #[command(subcommand, alias = "providers")]
     Provider(commands::provider::Command),
+    /// Create or update users, quotas, agents, lease prefixes, providers and templates from files.
+    Apply(commands::apply::ApplyArgs),
     /// Log in to a cluster, and store the login for later commands.
     Login(commands::login::LoginArgs),
     /// Remove the stored login and revoke its API token.

@@ -1,6 +1,7 @@
 //! Commands that send requests to a cluster, one file per kind of resource.
 
 pub mod agent;
+pub(crate) mod apply;
 pub mod cluster;
 pub(crate) mod command;
 pub(crate) mod context;

@@ -24,7 +24,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ),
     (
         "Manage people and templates",
-        &["template", "user", "token", "provider"],
+        &["template", "user", "token", "provider", "apply"],
     ),
     (
         "Operate a cluster",

@@ -48,13 +48,25 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str) -> anyhow::Result<T> {
     } else {
         // Keeps texts such as the commit `1e5678`.
         let options = serde_saphyr::options! { non_finite_float_policy: NonFiniteFloatPolicy::AsString };
-        serde_saphyr::from_str_with_options(text, options)
-            .map_err(|error| anyhow::anyhow!(error.render_with_formatter(&UserMessageFormatter)))
+        serde_saphyr::from_str_with_options(text, options).map_err(|error| yaml_error(&error))
     }
 }
 
-/// Parses each of a stream of JSON objects or YAML documents alone. Errors name the lines of the whole text.
-pub(crate) fn parse_each<T>(text: &str, parse: impl Fn(&str) -> anyhow::Result<T>) -> Vec<anyhow::Result<T>> {
+/// Returns an error with its line and column, but without the lines around it, which may contain a secret.
+pub(crate) fn yaml_error(error: &serde_saphyr::Error) -> anyhow::Error {
+    anyhow::anyhow!(
+        error
+            .without_snippet()
+            .render_with_formatter(&UserMessageFormatter)
+    )
+}
+
+/// Parses each of a stream of JSON objects or YAML documents alone. Returns each result with the line on which its content
+/// begins. Errors name the lines of the whole text.
+pub(crate) fn parse_each<T>(
+    text: &str,
+    parse: impl Fn(&str) -> anyhow::Result<T>,
+) -> Vec<(usize, anyhow::Result<T>)> {
     let text = text.trim_start_matches('\u{feff}');
     let mut json = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
     let json_ends = std::iter::from_fn(|| json.next()?.ok().map(|_| json.byte_offset()));
@@ -72,10 +84,18 @@ pub(crate) fn parse_each<T>(text: &str, parse: impl Fn(&str) -> anyhow::Result<T
     for (start, &end) in starts.zip(&ends) {
         let document = &text[start..end];
         // Only an error needs the lines before it. Adding them to each document would take quadratic time.
-        results.push(parse(document).or_else(|_| parse(&("\n".repeat(lines_before) + document))));
+        let result = parse(document).or_else(|_| parse(&("\n".repeat(lines_before) + document)));
+        let heading = document.lines().take_while(|line| has_no_content(line)).count();
+        results.push((lines_before + heading + 1, result));
         lines_before += document.matches('\n').count();
     }
     results
+}
+
+/// Returns true for a line that is empty, or has only a comment, a directive or the marker of a document.
+fn has_no_content(line: &str) -> bool {
+    let rest = line.strip_prefix("---").unwrap_or(line).trim();
+    rest.is_empty() || rest.starts_with(['#', '%'])
 }
 
 /// Returns the offsets at which the documents of YAML end. The one with a syntax error extends to the end of the text.
@@ -114,6 +134,15 @@ mod tests {
         let text = "---\na: 1\n".repeat(100);
         let lengths = parse_each(&text, |document| Ok(document.len()));
         assert_eq!(lengths.len(), 100);
-        assert_eq!(lengths.into_iter().flatten().sum::<usize>(), text.len());
+        let total: usize = lengths.into_iter().map(|(_, length)| length.unwrap()).sum();
+        assert_eq!(total, text.len());
+    }
+
+    /// The error quoted the lines around it.
+    #[test]
+    fn syntax_error_shows_no_secret() {
+        let error = parse::<serde_json::Value>("clientSecret: hush\nrules: [a}\n").unwrap_err();
+        let error = error.to_string();
+        assert!(error.contains("line 2") && !error.contains("hush"), "{error}");
     }
 }

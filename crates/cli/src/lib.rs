@@ -147,6 +147,7 @@ async fn send_request(command: Command, global: &GlobalOptions) -> anyhow::Resul
         Command::User(command) => commands::user::run(&client, command, format).await,
         Command::Token(command) => commands::token::run(&client, command, format).await,
         Command::Provider(command) => commands::provider::run(&client, command, format).await,
+        Command::Apply(args) => commands::apply::run(&client, &args, format).await,
         Command::Whoami => commands::login::whoami(&client, format).await,
         Command::Events(args) => commands::events::run(&client, args, format).await,
         Command::Login(_)

@@ -1,18 +1,20 @@
 //! `regent provider`: identity providers, through which users and jobs log in.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Subcommand;
 use regent_client::{Client, DevicePoll};
 use regent_types::provider::{IdentityProvider, LinkAccounts, ProviderSpec, TestProvider};
-use regent_types::{Code, ProviderName, UserName};
-use serde_json::{Map, Value, json};
+use regent_types::{ProviderName, UserName};
+use serde_json::json;
 
+use super::apply::documents::{self, Document};
+use super::apply::findings::Findings;
+use super::apply::provider::Settings;
 use super::login::{device_flow, read_jwt};
 use crate::output::{self, Format, or_dash};
-use crate::usage_error::UsageError;
-use crate::{input, secrets};
+use crate::secrets;
 
 const APPLY_HELP: &str = "\
 Example of a file:
@@ -106,20 +108,8 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             file,
             client_secret_file,
         } => {
-            let text =
-                input::read(&file).map_err(|e| UsageError(format!("cannot read {}: {e}", file.display())))?;
-            let secret = client_secret_file.as_deref().map(secrets::read).transpose()?;
-            let (name, settings) = parse_provider(&text, secret)
-                .with_context(|| format!("invalid provider in {}", file.display()))?;
-            match client.apply_provider_settings(&name, &settings).await {
-                Err(error) if matches!(error.code(), Some(Code::Changed | Code::ProviderNotFound)) => {
-                    Err(anyhow::Error::new(error).context(format!(
-                        "this copy of provider {name} is outdated; edit a new one from `regent provider get {name}`, or remove \
-                         `revision` to apply it as it is"
-                    )))
-                }
-                applied => output::record(format, &applied?, &COLUMNS, row),
-            }
+            let applied = apply(client, &file, client_secret_file.as_deref()).await?;
+            output::record(format, &applied, &COLUMNS, row)
         }
         Command::List => output::records(format, &client.providers().await?.providers, &COLUMNS, row),
         Command::Get { name } => output::document(format, &client.provider(&name).await?),
@@ -217,58 +207,21 @@ async fn test(
     })
 }
 
-/// Returns the name, and the settings for the node to judge. Rejects the output of `get` if applying it would remove a secret.
-fn parse_provider(text: &str, secret: Option<String>) -> anyhow::Result<(ProviderName, Value)> {
-    let mut keys: Map<String, Value> = input::parse(text)?;
-    let name = serde_json::from_value(keys.remove("name").context("missing field `name`")?)?;
-    let needs_secret = keys.remove("hasClientSecret") == Some(Value::Bool(true));
-    let needs_device_secret = keys.remove("hasDeviceClientSecret") == Some(Value::Bool(true));
-    if let Some(secret) = secret {
-        keys.insert("clientSecret".to_owned(), secret.into());
+/// Stores the provider of a file. It always writes, because that is the only way to replace a secret.
+async fn apply(client: &Client, file: &Path, secret_file: Option<&Path>) -> anyhow::Result<IdentityProvider> {
+    let mut findings = Findings::default();
+    let found = documents::read(&[file.to_owned()], &mut findings)?;
+    let invalid = || format!("invalid provider in {}", file.display());
+    anyhow::ensure!(findings.failures() == 0, "{}", invalid());
+    let Ok([document]) = <[Document; 1]>::try_from(found) else {
+        anyhow::bail!(
+            "{} must have exactly one provider; `regent apply` takes several",
+            file.display()
+        );
+    };
+    let mut settings = Settings::parse(document).with_context(invalid)?;
+    if let Some(path) = secret_file {
+        settings.set_client_secret(secrets::read(path)?);
     }
-    let settings = Value::Object(keys);
-    anyhow::ensure!(
-        !needs_device_secret || !settings["deviceClientSecret"].is_null(),
-        "deviceClientSecret is missing: add it, or set hasDeviceClientSecret to false to remove it"
-    );
-    anyhow::ensure!(
-        !needs_secret || !settings["clientSecret"].is_null(),
-        "the client secret is missing: use --client-secret-file, or set hasClientSecret to false to remove it"
-    );
-    Ok((name, settings))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn applying_the_output_of_get_needs_the_secret() {
-        let (_, example) = APPLY_HELP.split_once('\n').unwrap();
-        let (name, settings) = parse_provider(example, None).unwrap();
-        let provider = IdentityProvider {
-            name,
-            spec: serde_json::from_value(settings).unwrap(),
-            has_client_secret: true,
-            has_device_client_secret: false,
-        };
-        let printed = serde_json::to_string(&provider).unwrap();
-        let error = parse_provider(&printed, None).unwrap_err().to_string();
-        assert!(error.contains("--client-secret-file"), "{error}");
-        let (_, settings) = parse_provider(&printed, Some("secret".to_owned())).unwrap();
-        assert_eq!(settings["clientSecret"], "secret");
-    }
-
-    #[test]
-    fn settings_of_a_newer_node_survive_get_and_apply() {
-        let rules = json!([{ "claims": { "a": 1 }, "role": "auditor" }]);
-        let settings =
-            json!({ "issuer": "i", "userClaim": "sub", "rules": rules, "newer": 1, "revision": 7 });
-        let mut response = settings.clone();
-        response["name"] = "p".into();
-        response["hasClientSecret"] = false.into();
-        let provider: IdentityProvider = serde_json::from_value(response).unwrap();
-        let printed = serde_json::to_string(&provider).unwrap();
-        assert_eq!(parse_provider(&printed, None).unwrap().1, settings);
-    }
+    settings.store(client).await
 }

@@ -1,8 +1,6 @@
 //! `regent template`: templates, which define what sessions run.
 
 pub mod apply;
-mod icons;
-mod scalars;
 
 use std::path::PathBuf;
 

@@ -1,16 +1,17 @@
 //! Gives the scalars of a YAML document the types that a manifest requires. Without a type, YAML reads the argument `1.10` as a
 //! number.
 //!
-//! The document is read twice: with the types of YAML, and with each scalar as its text. The deserializer of [`Manifest`] then walks
+//! The document is read twice: with the types of YAML, and with each scalar as its text. The deserializer of its type then walks
 //! through the first version, and takes a value from the second wherever it asks for text.
 //!
 //! Invariant: no key or value is dropped or rejected here, because the node may know more of them than this program.
 
 use std::fmt;
 
-use regent_types::template::Manifest;
 use serde::de::value::{MapDeserializer, SeqDeserializer, StrDeserializer};
-use serde::de::{DeserializeSeed, Error as _, IntoDeserializer, MapAccess, SeqAccess, Visitor};
+use serde::de::{
+    DeserializeOwned, DeserializeSeed, Error as _, IntoDeserializer, MapAccess, SeqAccess, Visitor,
+};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Error, Map, Value};
 
@@ -23,18 +24,17 @@ pub(super) fn texts(text: &str, parsed: &Value) -> anyhow::Result<Value> {
         is_yaml: !input::is_json(text),
     };
     if seed.is_yaml {
-        Ok(serde_saphyr::with_deserializer_from_str(text, |from| {
-            seed.deserialize(from)
-        })?)
+        serde_saphyr::with_deserializer_from_str(text, |from| seed.deserialize(from))
+            .map_err(|error| input::yaml_error(&error))
     } else {
         Ok(seed.deserialize(&mut serde_json::Deserializer::from_str(text))?)
     }
 }
 
-/// Corrects the types in a manifest. `texts` is its part of the result of [`texts`].
-pub(super) fn retype(manifest: &mut Value, texts: &Value) {
-    // An invalid value ends the walk. The node then reports it.
-    let _ = Manifest::deserialize(Retype {
+/// Corrects the types in a manifest to those of `T`. `texts` is its part of the result of [`texts`].
+pub(super) fn retype<T: DeserializeOwned>(manifest: &mut Value, texts: &Value) {
+    // An invalid value ends the walk. The node, or the next deserializer, then reports it.
+    let _ = T::deserialize(Retype {
         value: manifest,
         texts,
     });
