@@ -17,6 +17,7 @@ use tokio::net::TcpStream;
 
 use crate::Error;
 use crate::connect::{Resolver, parse_server, proxy_of, proxy_settings, require_private};
+use crate::enrolment::Upkeep;
 
 /// Default timeout of one call, including all retries. Longer than a failover of the cluster and than the deadline of a
 /// node for one write (10 s).
@@ -46,6 +47,8 @@ pub struct Client {
     timeout: Duration,
     pub(crate) consistency: Consistency,
     pub(crate) ca_file: Option<Arc<Path>>,
+    /// Files of an enrolment that this client keeps current.
+    pub(crate) upkeep: Upkeep,
 }
 
 /// The servers of a cluster with the connections to them. Shared by all clones of a client.
@@ -193,6 +196,7 @@ impl Client {
             timeout: CALL_TIMEOUT,
             consistency: Consistency::default(),
             ca_file: None,
+            upkeep: Upkeep::default(),
         })
     }
 

@@ -8,22 +8,25 @@
 //! command again, with the same id and a higher fencing token. `docs/build/agents.md` shows how to make that harmless.
 
 mod handler;
+mod outcome;
 mod runs;
 mod signals;
 mod term;
 mod worker;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt as _;
+use futures::{FutureExt as _, TryFutureExt as _};
 use regent_types::AgentId;
+pub use regent_types::frame::Describe;
 use regent_types::lease::{MAX_TTL_MS, MIN_TTL_MS};
 use serde_json::Value;
 use tokio::sync::{Mutex, watch};
 
 use self::handler::Handlers;
-pub use self::handler::{HandlerError, ReceivedCommand};
+pub use self::handler::{ActionResult, HandlerError, ReceivedCommand, Validity};
 use self::signals::StopSignals;
 use self::term::{Settings, Term};
 use self::worker::Worker;
@@ -43,7 +46,7 @@ use crate::{Client, Error, MemberLearner};
 /// # }
 /// ```
 #[derive(derive_more::Debug)]
-#[debug("CustomAgent({}, {:?})", settings.id, settings.handlers.keys())]
+#[debug("CustomAgent({}, {:?})", settings.id, settings.handlers.by_action.keys())]
 pub struct CustomAgent {
     settings: Settings,
     worker: Mutex<Worker>,
@@ -57,7 +60,8 @@ impl CustomAgent {
                 client,
                 id,
                 ttl: DEFAULT_TTL,
-                handlers: Handlers::new(),
+                handlers: Handlers::default(),
+                description: watch::Sender::default(),
                 is_stopping: watch::Sender::new(false),
                 members: watch::Sender::new(None),
             },
@@ -72,6 +76,41 @@ impl CustomAgent {
         self
     }
 
+    /// Sets the labels by which senders can select the agent: up to 64. A label of an operator wins over one with the same key.
+    #[must_use]
+    pub fn labels<K: Into<String>, V: Into<String>>(self, labels: impl IntoIterator<Item = (K, V)>) -> Self {
+        let labels = labels.into_iter().map(|(key, value)| (key.into(), value.into()));
+        self.describe(Describe {
+            labels: Some(labels.collect::<BTreeMap<_, _>>()),
+            metadata: None,
+        });
+        self
+    }
+
+    /// Sets JSON that describes the agent, such as its version: up to 64 KiB.
+    #[must_use]
+    pub fn metadata(self, metadata: Value) -> Self {
+        self.describe(Describe {
+            labels: None,
+            metadata: Some(metadata),
+        });
+        self
+    }
+
+    /// Replaces the labels, the metadata or both, also while the agent runs. A field that is `None` stays as it is.
+    ///
+    /// Returns immediately. The replica sends them whenever it leads, and logs a warning if the cluster refuses them.
+    pub fn describe(&self, change: Describe) {
+        self.settings.description.send_modify(|description| {
+            if change.labels.is_some() {
+                description.labels = change.labels;
+            }
+            if change.metadata.is_some() {
+                description.metadata = change.metadata;
+            }
+        });
+    }
+
     /// Sets the handler of an action. It runs as a task of its own, so it may take any time, but must not block its thread.
     ///
     /// An error or a panic fails the command, and nothing else. A result of more than 512 KiB is left out.
@@ -81,8 +120,23 @@ impl CustomAgent {
         H: Fn(ReceivedCommand) -> F + Send + Sync + 'static,
         F: Future<Output = Result<Value, HandlerError>> + Send + 'static,
     {
-        let handler = Arc::new(move |command| handler(command).boxed());
-        self.settings.handlers.insert(action.to_owned(), handler);
+        let to_text = |value: Value| ActionResult::Json(value.to_string());
+        let handler = Arc::new(move |command| handler(command).map_ok(to_text).boxed());
+        self.settings
+            .handlers
+            .by_action
+            .insert(action.to_owned(), handler);
+        self
+    }
+
+    /// Sets the handler of all actions that have none of their own. It runs like those of [`on`](Self::on).
+    #[must_use]
+    pub fn fallback<H, F>(mut self, handler: H) -> Self
+    where
+        H: Fn(ReceivedCommand) -> F + Send + Sync + 'static,
+        F: Future<Output = Result<ActionResult, HandlerError>> + Send + 'static,
+    {
+        self.settings.handlers.fallback = Some(Arc::new(move |command| handler(command).boxed()));
         self
     }
 
@@ -125,7 +179,13 @@ impl CustomAgent {
         let mut worker = self.worker.lock().await;
         let mut members = MemberLearner::new(self.settings.client.clone(), self.settings.members.subscribe());
         let learning = async {
-            while members.learn_next().await {}
+            while members.learn_next().await {
+                let announcement = self.settings.members.borrow().clone();
+                let urls = announcement.map_or_default(|(_, urls)| urls);
+                if !self.settings.client.update_enrolment(&urls).await {
+                    members.repeat();
+                }
+            }
             std::future::pending().await
         };
         let terms = async {

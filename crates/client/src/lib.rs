@@ -4,7 +4,7 @@
 //! three main types:
 //!
 //! - [`Client`] calls the REST API: sessions, agents, commands, leases, templates, users and events.
-//! - [`CustomAgent`] executes commands with your own handlers, on the one replica that leads.
+//! - [`CustomAgent`] executes commands with your own handlers, on the one replica that leads. [`Enrolment`] gets its token.
 //! - [`LeaderElector`] elects one leader among several copies of a program, by means of a lease.
 //!
 //! # Examples
@@ -73,6 +73,7 @@ mod commands;
 mod connect;
 pub mod custom_agent;
 pub mod elector;
+pub mod enrolment;
 pub mod error;
 mod event_stream;
 mod events;
@@ -107,8 +108,9 @@ pub use agents::AgentFilter;
 pub use client::{Client, Consistency};
 pub use commands::{CommandFilter, FollowedCommand};
 pub use connect::{is_exposed, parse_server, proxy_settings};
-pub use custom_agent::{CustomAgent, HandlerError, ReceivedCommand};
+pub use custom_agent::{ActionResult, CustomAgent, HandlerError, ReceivedCommand};
 pub use elector::{LeaderElector, Leadership, LeadershipStatus, LossReason};
+pub use enrolment::{Credentials, Enrolment, EnrolmentError};
 pub use error::Error;
 pub use events::EventFilter;
 pub use homes::{Export, SavePart};

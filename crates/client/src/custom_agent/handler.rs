@@ -26,15 +26,51 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Error of a handler. The sender of the command gets its text.
 pub type HandlerError = Box<dyn std::error::Error + Send + Sync>;
 
-type Handler = Arc<dyn Fn(ReceivedCommand) -> BoxFuture<'static, Result<Value, HandlerError>> + Send + Sync>;
-/// Handlers by their action.
-pub(super) type Handlers = BTreeMap<String, Handler>;
+/// Result of a handler that writes its own JSON.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ActionResult {
+    /// JSON text. The sender gets it as it is, with the order of its keys and the digits of its numbers.
+    Json(String),
+    /// The action has completed, but its result is left out. The reason continues "the result", as in "has too many bytes".
+    Omitted(String),
+}
+
+pub(super) type Handler =
+    Arc<dyn Fn(ReceivedCommand) -> BoxFuture<'static, Result<ActionResult, HandlerError>> + Send + Sync>;
+
+#[derive(Default)]
+pub(super) struct Handlers {
+    pub(super) by_action: BTreeMap<String, Handler>,
+    /// Handler of all other actions.
+    pub(super) fallback: Option<Handler>,
+}
+
+impl Handlers {
+    fn find(&self, action: &str) -> Result<Handler, String> {
+        let handler = self.by_action.get(action).or(self.fallback.as_ref());
+        handler.cloned().ok_or_else(|| {
+            let actions = self.by_action.keys().cloned().collect::<Vec<_>>().join(", ");
+            format!("the agent has no action {action}; it has: {actions}")
+        })
+    }
+}
+
+/// The facts behind [`ReceivedCommand::is_valid`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Validity {
+    /// End of the lease's validity in milliseconds of [`boot_ms`]. Once it is 0, the lease is lost, and it stays so.
+    pub until: u64,
+    /// True after a cancel or a timeout. The lease is still renewed.
+    pub is_stop_requested: bool,
+}
 
 /// A command as its handler gets it.
 #[derive(Debug, Clone)]
 pub struct ReceivedCommand {
     /// Id of the command. It is the same whenever the command runs again, so it can serve as an idempotency key.
     pub id: CommandId,
+    /// Name of the action.
+    pub action: String,
     /// Arguments from the sender; an empty object if there are none.
     pub payload: Value,
     /// JSON of the payload as the sender wrote it. Unlike `payload`, it keeps the order of keys, and numbers of more than 64 bits.
@@ -51,8 +87,7 @@ pub struct ReceivedCommand {
 /// State that a handler shares with its replica.
 #[derive(Debug)]
 struct Shared {
-    /// End of the validity in milliseconds of [`boot_ms`]. Once it is 0, it stays so.
-    valid_until: watch::Sender<u64>,
+    validity: watch::Sender<Validity>,
     has_given_up: AtomicBool,
     progress: watch::Sender<Progress>,
 }
@@ -64,19 +99,36 @@ impl ReceivedCommand {
     /// It turns false for good after a request to stop (a cancel or a timeout), and when this replica no longer leads. A handler
     /// that has seen that has given up: whatever it returns, its command does not complete. So do not call it after the last action.
     pub fn is_valid(&self) -> bool {
-        if boot_ms() >= *self.shared.valid_until.borrow() {
-            self.shared.has_given_up.store(true, Ordering::SeqCst);
+        let validity = *self.shared.validity.borrow();
+        if validity.is_stop_requested || boot_ms() >= validity.until {
+            self.give_up();
         }
         !self.shared.has_given_up.load(Ordering::SeqCst)
     }
 
     /// Waits until [`is_valid`](Self::is_valid) is false. The handler has then given up.
     pub async fn invalidated(&self) {
-        let mut valid_until = self.shared.valid_until.subscribe();
-        while self.is_valid() {
-            let remaining = valid_until.borrow_and_update().saturating_sub(boot_ms());
-            let _ = tokio::time::timeout(Duration::from_millis(remaining), valid_until.changed()).await;
+        let mut validity = self.validity();
+        loop {
+            // First, so that no change between the check and the wait is missed.
+            let remaining = validity.borrow_and_update().until.saturating_sub(boot_ms());
+            if !self.is_valid() {
+                return;
+            }
+            let _ = tokio::time::timeout(Duration::from_millis(remaining), validity.changed()).await;
         }
+    }
+
+    /// Returns a channel with each renewal of the lease and each request to stop, for a handler whose work runs in another process.
+    /// Reading it does not give up, so call [`give_up`](Self::give_up) after stopping that work.
+    pub fn validity(&self) -> watch::Receiver<Validity> {
+        self.shared.validity.subscribe()
+    }
+
+    /// Declares that the handler has left its work unfinished, so the command does not complete. Without a request to stop, the
+    /// replica also stops leading, and the next leader runs the command again.
+    pub fn give_up(&self) {
+        self.shared.has_given_up.store(true, Ordering::SeqCst);
     }
 
     /// Reports progress: a message of up to 500 characters, and 0 to 100 percent. Never blocks, and works on any thread. The cluster
@@ -91,7 +143,7 @@ impl ReceivedCommand {
 
 /// A handler that was started.
 pub(super) struct RunningHandler {
-    task: JoinHandle<Result<Value, HandlerError>>,
+    task: JoinHandle<Result<ActionResult, HandlerError>>,
     shared: Arc<Shared>,
     progress: watch::Receiver<Progress>,
     next_progress: Instant,
@@ -106,10 +158,7 @@ pub(super) enum HandlerEvent {
 impl RunningHandler {
     pub(super) fn start(handlers: &Handlers, delivery: Delivery, valid_until: u64) -> Self {
         let Delivery { frame, payload_text } = delivery;
-        let handler = handlers.get(&frame.action).cloned().ok_or_else(|| {
-            let actions = handlers.keys().cloned().collect::<Vec<_>>().join(", ");
-            format!("the agent has no action {}; it has: {actions}", frame.action)
-        });
+        let handler = handlers.find(&frame.action);
         let (sender, progress) = watch::channel(Progress {
             command_id: frame.command_id.clone(),
             run: Some(frame.run),
@@ -117,12 +166,16 @@ impl RunningHandler {
             percent: None,
         });
         let shared = Arc::new(Shared {
-            valid_until: watch::Sender::new(valid_until),
+            validity: watch::Sender::new(Validity {
+                until: valid_until,
+                is_stop_requested: false,
+            }),
             has_given_up: AtomicBool::new(false),
             progress: sender,
         });
         let command = ReceivedCommand {
             id: frame.command_id,
+            action: frame.action,
             payload: frame.payload,
             payload_text,
             sender: frame.sender,
@@ -138,15 +191,23 @@ impl RunningHandler {
         }
     }
 
-    /// Lets the handler act until this time, unless it was invalidated.
+    /// Lets the handler act until this time, unless its lease was lost.
     pub(super) fn extend(&self, until: u64) {
-        if *self.shared.valid_until.borrow() > 0 {
-            self.shared.valid_until.send_replace(until);
-        }
+        self.shared.validity.send_modify(|validity| {
+            if validity.until > 0 {
+                validity.until = until;
+            }
+        });
     }
 
-    pub(super) fn invalidate(&self) {
-        self.shared.valid_until.send_replace(0);
+    pub(super) fn request_stop(&self) {
+        self.shared
+            .validity
+            .send_modify(|validity| validity.is_stop_requested = true);
+    }
+
+    pub(super) fn lose_lease(&self) {
+        self.shared.validity.send_modify(|validity| validity.until = 0);
     }
 
     /// Waits for new progress, or for the end of the handler. Must not be called after that. Cancel safe.

@@ -7,10 +7,11 @@
 
 use std::collections::VecDeque;
 
-use regent_types::command::MAX_JSON_BYTES;
-use regent_types::frame::{Ack, AgentFrame, CommandFrame, Complete, FailedFrame};
-use regent_types::{CommandId, FencingToken, json_text};
-use serde_json::{Value, json};
+use regent_types::frame::{Ack, CommandFrame, FailedFrame};
+use regent_types::{CommandId, FencingToken};
+
+use super::handler::ActionResult;
+use super::outcome::Outcome;
 
 /// Characters of an error that are sent. The cluster stores no more.
 const MAX_ERROR_CHARS: usize = 2_000;
@@ -28,14 +29,14 @@ pub(super) enum Step {
     /// Start its handler, and acknowledge it.
     Start(Ack, Box<Delivery>),
     /// Acknowledge a run that this process has started before, and report its outcome if it has ended.
-    Known(Ack, Option<AgentFrame>),
+    Known(Ack, Option<Outcome>),
     /// Report that it was not started, because of a request to stop.
-    Refuse(AgentFrame),
+    Refuse(Outcome),
 }
 
 /// End of a handler.
 pub(super) struct Returned {
-    pub(super) result: Result<Value, String>,
+    pub(super) result: Result<ActionResult, String>,
     /// Whether the handler has seen that it must not go on.
     pub(super) has_given_up: bool,
 }
@@ -61,9 +62,9 @@ enum State {
     /// Still running after a request to stop.
     Stopping,
     /// The action has happened, or has failed without giving up. The outcome also holds for the next attempt.
-    Ended(AgentFrame),
+    Ended(Outcome),
     /// The handler has given up after a request to stop, or was not started. The outcome holds only under this token.
-    Stopped(AgentFrame),
+    Stopped(Outcome),
 }
 
 impl Runs {
@@ -143,7 +144,7 @@ impl Runs {
 
     /// Records the end of the running handler, and returns its outcome. Returns `None` if it has given up without a request to stop.
     /// The term must then end, so that the cluster hands out the command again.
-    pub(super) fn finish(&mut self, returned: Returned) -> Option<AgentFrame> {
+    pub(super) fn finish(&mut self, returned: Returned) -> Option<Outcome> {
         let mut run = self.last.take()?;
         let result = returned
             .result
@@ -157,7 +158,7 @@ impl Runs {
     }
 
     /// Returns the last outcome, if its command was delivered under this token.
-    pub(super) fn outcome_under(&self, token: FencingToken) -> Option<AgentFrame> {
+    pub(super) fn outcome_under(&self, token: FencingToken) -> Option<Outcome> {
         self.last
             .as_ref()
             .filter(|run| run.token == token)?
@@ -198,31 +199,22 @@ impl Run {
         }
     }
 
-    fn outcome(&self) -> Option<&AgentFrame> {
+    fn outcome(&self) -> Option<&Outcome> {
         match &self.state {
             State::Running | State::Stopping => None,
             State::Ended(outcome) | State::Stopped(outcome) => Some(outcome),
         }
     }
 
-    fn ended(&self, result: Result<Value, String>) -> AgentFrame {
-        let result = match result {
-            Ok(result) => result,
-            Err(error) => return AgentFrame::Failed(self.failed(error)),
-        };
-        let refusal = json_text::check(&result.to_string(), MAX_JSON_BYTES).err();
-        let omitted = refusal.map(|why| format!("the result {why}"));
-        AgentFrame::Complete(Complete {
-            command_id: self.id.clone(),
-            run: Some(self.number),
-            // A node that does not know `omitted` stores this note.
-            result: omitted.as_ref().map_or(result, |why| json!({ "omitted": why })),
-            omitted,
-        })
+    fn ended(&self, result: Result<ActionResult, String>) -> Outcome {
+        match result {
+            Ok(result) => Outcome::complete(self.id.clone(), self.number, result),
+            Err(error) => Outcome::failed(self.failed(error)),
+        }
     }
 
-    fn stopped(&self, error: String) -> AgentFrame {
-        AgentFrame::Failed(FailedFrame {
+    fn stopped(&self, error: String) -> Outcome {
+        Outcome::failed(FailedFrame {
             stopped: true,
             ..self.failed(error)
         })

@@ -9,14 +9,16 @@
 //! An orderly stop ends a term with `lease_release`, after the last outcome and on the same connection. The cluster then knows that
 //! a command which it has handed out meanwhile was never started.
 
+mod leading;
+
 use std::time::Duration;
 
 use futures::{SinkExt as _, StreamExt as _};
 use regent_dial::Backoff;
 use regent_types::agent::RegisterAgent;
 use regent_types::frame::{
-    AgentFrame, CUSTOM_RUNTIME, Heartbeat, HeldLease, Hello, LeaseCampaignFrame, LeaseKeepaliveFrame,
-    LeaseReleaseFrame, Members, PROTOCOL, ServerFrame, Welcome,
+    AgentFrame, CUSTOM_RUNTIME, Describe, Heartbeat, HeldLease, Hello, LeaseCampaignFrame,
+    LeaseKeepaliveFrame, Members, PROTOCOL, ServerFrame, Welcome,
 };
 use regent_types::save::ConnectionKey;
 use regent_types::{AgentId, ClusterId, Code, FencingToken, LeaseName, Problem, Time, json_text};
@@ -25,8 +27,8 @@ use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::{Bytes, Message};
 
-use super::handler::{HandlerEvent, Handlers, RunningHandler};
-use super::runs::{Delivery, Step};
+use super::handler::Handlers;
+use super::runs::Delivery;
 use super::worker::Worker;
 use crate::clock::boot_ms;
 use crate::guard::{KEEPALIVES_PER_TTL, LeaseGuard};
@@ -45,6 +47,7 @@ pub(super) struct Settings {
     pub(super) id: AgentId,
     pub(super) ttl: Duration,
     pub(super) handlers: Handlers,
+    pub(super) description: watch::Sender<Describe>,
     /// True from the request of an orderly stop on.
     pub(super) is_stopping: watch::Sender<bool>,
     pub(super) members: watch::Sender<Announcement>,
@@ -82,6 +85,8 @@ struct Connection {
     /// Whether an outcome was sent. The last one is then among them.
     has_reported: bool,
     has_released: bool,
+    /// Labels and metadata that were sent.
+    description: Describe,
 }
 
 pub(super) struct Term<'a> {
@@ -149,6 +154,7 @@ impl<'a> Term<'a> {
         };
         let mut is_stopping = self.settings.is_stopping.subscribe();
         is_stopping.mark_changed();
+        let mut description = self.settings.description.subscribe();
         let mut connection = Connection {
             socket,
             awaits_welcome: false,
@@ -158,6 +164,7 @@ impl<'a> Term<'a> {
             cluster: None,
             has_reported: false,
             has_released: false,
+            description: Describe::default(),
         };
         self.send_hello(&mut connection).await?;
         loop {
@@ -176,8 +183,10 @@ impl<'a> Term<'a> {
                     self.forward(&mut connection, event).await?;
                 }
                 _ = is_stopping.changed() => {}
+                _ = description.changed() => {}
                 () = tokio::time::sleep(sleep) => {}
             }
+            self.describe_if_due(&mut connection).await?;
             self.answer_commands(&mut connection).await?;
             self.release_if_due(&mut connection).await?;
             self.send_heartbeat_if_due(&mut connection).await?;
@@ -309,89 +318,12 @@ impl<'a> Term<'a> {
             // Only agents with sessions need the others.
             _ => {}
         }
-        if self.worker.runs.is_stop_requested() {
-            self.worker.invalidate_handler();
+        if self.worker.runs.is_stop_requested()
+            && let Some(handler) = &self.worker.handler
+        {
+            handler.request_stop();
         }
         Ok(())
-    }
-
-    /// Starts, acknowledges or refuses the waiting commands whose time has come.
-    async fn answer_commands(&mut self, connection: &mut Connection) -> Result<(), End> {
-        if connection.awaits_welcome || connection.has_released {
-            return Ok(());
-        }
-        while self.guard.is_valid(boot_ms())
-            && let Some(step) = self.worker.runs.next(!self.settings.is_stopping())
-        {
-            match step {
-                Step::Start(ack, delivery) => {
-                    // First, because the run counts as started even if the connection now breaks.
-                    let handler =
-                        RunningHandler::start(&self.settings.handlers, *delivery, self.guard.valid_until());
-                    self.worker.handler = Some(handler);
-                    self.send(connection, &AgentFrame::Ack(ack)).await?;
-                }
-                Step::Known(ack, outcome) => {
-                    self.send(connection, &AgentFrame::Ack(ack)).await?;
-                    if let Some(outcome) = outcome {
-                        self.report(connection, &outcome).await?;
-                    }
-                }
-                Step::Refuse(outcome) => self.report(connection, &outcome).await?,
-            }
-        }
-        Ok(())
-    }
-
-    /// Sends the progress or the outcome of the running handler.
-    async fn forward(&mut self, connection: &mut Connection, event: HandlerEvent) -> Result<(), End> {
-        let (progress, returned) = match event {
-            HandlerEvent::Progress(progress) => {
-                return self.send(connection, &AgentFrame::Progress(progress)).await;
-            }
-            HandlerEvent::Returned(progress, returned) => (progress, returned),
-        };
-        self.worker.handler = None;
-        let Some(outcome) = self.worker.runs.finish(returned) else {
-            return Err(End::LeaseLost("the handler has given up".to_owned()));
-        };
-        self.check_guard()?;
-        if let Some(progress) = progress {
-            self.send(connection, &AgentFrame::Progress(progress)).await?;
-        }
-        self.report(connection, &outcome).await
-    }
-
-    async fn report(&self, connection: &mut Connection, outcome: &AgentFrame) -> Result<(), End> {
-        connection.has_reported = true;
-        self.send(connection, outcome).await
-    }
-
-    /// Releases the lease during an orderly stop, once no handler runs.
-    async fn release_if_due(&self, connection: &mut Connection) -> Result<(), End> {
-        if !self.settings.is_stopping() {
-            return Ok(());
-        }
-        let Some(token) = self.token else {
-            return Err(End::Stopped);
-        };
-        if connection.awaits_welcome || connection.has_released || self.worker.handler.is_some() {
-            return Ok(());
-        }
-        self.check_guard()?;
-        // An earlier connection may have lost it.
-        if !connection.has_reported
-            && let Some(outcome) = self.worker.runs.outcome_under(token)
-        {
-            self.report(connection, &outcome).await?;
-        }
-        connection.has_released = true;
-        let release = LeaseReleaseFrame {
-            name: self.lease(),
-            token,
-            reported: true,
-        };
-        self.send(connection, &AgentFrame::LeaseRelease(release)).await
     }
 
     async fn welcomed(&mut self, connection: &mut Connection, welcome: Welcome) -> Result<(), End> {
@@ -503,7 +435,9 @@ impl<'a> Term<'a> {
 impl Drop for Term<'_> {
     fn drop(&mut self) {
         self.worker.runs.drop_waiting();
-        self.worker.invalidate_handler();
+        if let Some(handler) = &self.worker.handler {
+            handler.lose_lease();
+        }
     }
 }
 

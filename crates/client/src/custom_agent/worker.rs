@@ -32,10 +32,4 @@ impl Worker {
             None => std::future::pending().await,
         }
     }
-
-    pub(super) fn invalidate_handler(&self) {
-        if let Some(handler) = &self.handler {
-            handler.invalidate();
-        }
-    }
 }
