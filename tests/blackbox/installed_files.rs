@@ -6,8 +6,12 @@ use std::process::{Command, Stdio};
 use regent_harness::require_programs;
 
 /// Units with their maximum exposure level in `systemd-analyze security`, from 0 to 100. The agent needs more access, since
-/// it builds sandboxes and its sessions can run any program.
-const UNITS: [(&str, u32); 2] = [("regent.service", 17), ("regent-agent@.service", 40)];
+/// it builds sandboxes and its sessions can run any program. Actions administer the machine, so their unit has no limit.
+const UNITS: [(&str, u32); 3] = [
+    ("regent.service", 17),
+    ("regent-agent@.service", 40),
+    ("regent-serve@.service", 100),
+];
 
 fn regent(args: &[&str]) -> (Option<i32>, String, String) {
     let output = regent_harness::regent_command()
@@ -63,6 +67,7 @@ fn each_command_has_a_man_page() {
         "regent",
         "regent-server",
         "regent-agent-run",
+        "regent-agent-serve",
         "regent-lease-hold",
         "regent-login",
         "regent-context-use",

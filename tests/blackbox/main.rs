@@ -12,6 +12,7 @@
 mod acceptance;
 mod addresses;
 mod agent_outage;
+mod agent_serve;
 mod apply;
 mod architecture;
 mod audit;

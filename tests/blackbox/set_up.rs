@@ -1,5 +1,7 @@
 //! Runs `regent init`, `join` and `leave` with `--dir`, which needs neither root nor systemd.
 
+mod enrolment;
+
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Command, Output};

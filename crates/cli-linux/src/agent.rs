@@ -2,11 +2,12 @@
 //! SIGUSR1 says that the machine shuts down.
 
 pub(crate) mod config;
+pub(crate) mod credentials;
 mod folders;
 mod gpus;
-mod join;
 pub(crate) mod runtimes;
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -20,7 +21,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::global_options::trust;
 use crate::lifeline::Lifeline;
-use crate::secrets;
 use crate::settings::required;
 use crate::shutdown_signals::ShutdownSignals;
 use crate::usage_error::UsageError;
@@ -67,11 +67,6 @@ pub(crate) async fn run(config: AgentConfig) -> anyhow::Result<ExitCode> {
 }
 
 async fn options(config: &AgentConfig) -> anyhow::Result<Options> {
-    let servers: Vec<String> = required(config.servers.as_deref(), "servers")?
-        .split(',')
-        .map(|s| s.trim().to_owned())
-        .filter(|s| !s.is_empty())
-        .collect();
     let agent_id = required(config.agent_id.clone(), "agent-id")?;
     let (host_timeout, shared_storage) = host_settings(config)?;
     let trust = trust(
@@ -80,44 +75,24 @@ async fn options(config: &AgentConfig) -> anyhow::Result<Options> {
         config.key_file.as_ref(),
     )?;
     let data = required(config.data.clone(), "data")?;
-    secrets::check_owner(&data)?;
-    let token = match (&config.token, &config.token_file) {
-        (None, None) if let Some(join_token) = &config.join_token_file => {
-            join::api_token(&servers, &agent_id, &data, join_token, &trust).await?
-        }
-        (Some(token), None) => token.clone(),
-        (None, Some(file)) => secrets::read(file)?,
-        (None, None) => {
-            return Err(UsageError(
-                "the agent has no API token: use --token-file or --join-token-file".to_owned(),
-            )
-            .into());
-        }
-        (Some(_), Some(_)) => {
-            return Err(UsageError(
-                "token and token-file are both set: remove one of them, also from the environment (REGENT_TOKEN, \
-                 REGENT_TOKEN_FILE)"
-                    .to_owned(),
-            )
-            .into());
-        }
+    let labels = labels(&config.labels)?;
+    let sources = credentials::Sources {
+        agent: &agent_id,
+        servers: config.servers.as_deref(),
+        trust,
+        data: Some(&data),
+        token: config.token.as_deref(),
+        token_file: config.token_file.as_deref(),
+        join_token_file: config.join_token_file.as_deref(),
     };
-    let labels: Vec<(String, String)> = config
-        .labels
-        .iter()
-        .map(|label| match label.split_once('=') {
-            Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-            _ => Err(UsageError(format!("the label {label:?} is not KEY=VALUE"))),
-        })
-        .collect::<Result<_, _>>()?;
-    let labels = regent_cli::pairs::unique("--label", labels)?;
+    let credentials = sources.resolve().await?;
     let (lease_ttl, release_on_disconnect) = lease_settings(config)?;
     let machine = machine_capacity(config.runtime.unwrap_or_default().into());
     Ok(Options {
         agent_id,
-        servers,
-        trust,
-        token,
+        servers: credentials.servers,
+        trust: credentials.trust,
+        token: credentials.token,
         replica: config.replica.clone(),
         lease_ttl,
         release_on_disconnect,
@@ -144,6 +119,15 @@ async fn options(config: &AgentConfig) -> anyhow::Result<Options> {
         stop_sessions_on_exit: config.lifeline.is_some()
             && config.runtime.unwrap_or_default() != RuntimeKind::Process,
     })
+}
+
+/// Parses the values of `--label`.
+pub(crate) fn labels(labels: &[String]) -> Result<BTreeMap<String, String>, UsageError> {
+    let pairs = labels.iter().map(|label| {
+        regent_cli::pairs::label(label)
+            .map_err(|_| UsageError(format!("the label {label:?} is not KEY=VALUE")))
+    });
+    regent_cli::pairs::unique("--label", pairs.collect::<Result<Vec<_>, _>>()?)
 }
 
 /// Returns the host timeout and the name of the shared storage.

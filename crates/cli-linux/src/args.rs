@@ -11,6 +11,7 @@ use crate::agent::config::AgentConfig;
 use crate::recovery::backup::BackupArgs;
 use crate::recovery::recover::RecoverArgs;
 use crate::recovery::{self, RestoreArgs};
+use crate::serve::ServeConfig;
 use crate::server::config::ServerConfig;
 use crate::{certificates, debug, dev, hold, install, internal, machine};
 
@@ -80,6 +81,8 @@ pub(crate) enum Command {
 pub(crate) enum AgentCommand {
     /// Run an agent on this machine.
     Run(Box<AgentConfig>),
+    /// Run an agent whose actions are the executable files of a directory.
+    Serve(Box<ServeConfig>),
 }
 
 #[derive(Debug, Subcommand)]

@@ -3,7 +3,8 @@
 //! A holder may act while its lease is *valid*. Each renewal extends the validity, which ends before another candidate can
 //! acquire the lease ([`regent_client::guard`]).
 //!
-//! - `holder` runs in the `hold` process: it acquires and renews the lease, and reports its validity to the watchdog.
+//! - `holder` and `supervisor` run in the `hold` process, which renews the lease and reports its validity to the watchdog.
+//!   `agent serve` takes the place of `hold` for its actions.
 //! - `watchdog` is a separate process and the parent of the program. It stops the program in time, even if `hold` was
 //!   killed or is frozen. [`regent_linux::watchdog::Plan`] decides when, `messages` is the protocol between both processes.
 //! - `backstop` is the parent of the watchdog, and covers a watchdog that is killed or frozen.
@@ -18,16 +19,17 @@
 //! Invariant: all descendants of the program have ended before the lease is no longer valid, whatever happens to `hold`, to the
 //! watchdog, to both, or to any single node of the cluster. docs/reference/elections.md lists what is not covered.
 
-pub(crate) mod backstop;
+mod backstop;
 mod descendants;
 mod exit_code;
 mod group;
 mod holder;
-pub(crate) mod launcher;
-mod messages;
+mod launcher;
+pub(crate) mod messages;
 mod signals;
+pub(crate) mod supervisor;
 mod terminal;
-pub(crate) mod watchdog;
+mod watchdog;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -35,6 +37,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use clap::{Parser as _, Subcommand as _};
 use regent_client::{Error, LeaderElector};
 use regent_types::duration::HumanDuration;
 use regent_types::{Code, LeaseName};
@@ -97,6 +100,40 @@ pub(crate) struct HoldArgs {
     program: Vec<OsString>,
 }
 
+/// The helper processes, as subcommands of `regent internal`.
+#[derive(Debug, clap::Parser)]
+enum Helper {
+    /// Run the watchdog, and kill all processes that it leaves behind.
+    Backstop(watchdog::WatchdogArgs),
+    /// Run the program, and stop it before the lease ends.
+    Watchdog {
+        /// Name of the abstract socket of the backstop.
+        #[arg(long)]
+        backstop: String,
+        #[command(flatten)]
+        args: watchdog::WatchdogArgs,
+    },
+    /// Start the program so that it dies with the watchdog.
+    Launch(launcher::LaunchArgs),
+}
+
+/// Runs the helper process that the arguments name, if any. Call it before the command line is parsed: building the whole tree of
+/// commands in each of the three helpers would take most of the time that a program needs to start.
+pub(crate) fn run_internal() -> Option<ExitCode> {
+    let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let [internal, name, ..] = &arguments[..] else {
+        return None;
+    };
+    if internal != "internal" || !Helper::has_subcommand(name.to_str()?) {
+        return None;
+    }
+    Some(match Helper::parse_from(arguments) {
+        Helper::Backstop(args) => backstop::main(&args),
+        Helper::Watchdog { backstop, args } => watchdog::main(&args, &backstop),
+        Helper::Launch(args) => launcher::main(&args),
+    })
+}
+
 /// Runs the command. Errors get an exit code of their own, to distinguish them from exit codes of the program.
 pub(crate) fn run(args: HoldArgs, global: &GlobalOptions) -> ExitCode {
     client_warnings::start();
@@ -150,7 +187,7 @@ async fn hold(args: HoldArgs, global: &GlobalOptions) -> anyhow::Result<u8> {
         // Closing the connection also removes this candidate from the queue.
         signal = signals.next() => return Ok(exit_code::for_signal(signal)),
     };
-    let (code, leadership) = holder::run(leadership, &args, &mut signals).await;
+    let code = holder::run(&leadership, &args, &mut signals).await;
     // Only now, after the program has ended.
     if let Err(error) = leadership.resign().await {
         let error = anyhow::Error::new(error);

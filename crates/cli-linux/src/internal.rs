@@ -1,6 +1,7 @@
 //! `regent internal`: programs that other commands start as separate processes. Not for direct use.
 //!
-//! Those of the process runtime are in [`regent_runtime_process::run_internal`].
+//! Those of the process runtime are in [`regent_runtime_process::run_internal`], and those of `lease hold` in
+//! [`crate::hold::run_internal`].
 
 use std::io::{stdin, stdout};
 use std::path::PathBuf;
@@ -10,7 +11,6 @@ use clap::Subcommand;
 use regent_linux::lifeline::{Lifeline, ProcessId};
 use regent_runtime_process::{ProcessOptions, ProcessRuntime, SandboxOptions};
 
-use crate::hold::{backstop, launcher, watchdog};
 use crate::machine::service;
 use crate::{output, tokio_runtime};
 
@@ -39,18 +39,6 @@ pub(crate) enum Command {
         #[arg(long)]
         lifeline: ProcessId,
     },
-    /// Run the program of `regent lease hold`, and stop it before the lease ends.
-    Watchdog {
-        /// Name of the abstract socket of the backstop.
-        #[arg(long)]
-        backstop: String,
-        #[command(flatten)]
-        args: watchdog::WatchdogArgs,
-    },
-    /// Run the watchdog of `regent lease hold`, and kill all processes that it leaves behind.
-    Backstop(watchdog::WatchdogArgs),
-    /// Start the program of `regent lease hold` so that it dies with the watchdog.
-    Launch(launcher::LaunchArgs),
 }
 
 /// Runs the program.
@@ -78,9 +66,6 @@ pub(crate) fn run(command: Command) -> ExitCode {
                 ExitCode::FAILURE
             }
         }
-        Command::Watchdog { backstop, args } => watchdog::main(&args, &backstop),
-        Command::Backstop(args) => backstop::main(&args),
-        Command::Launch(args) => launcher::main(&args),
     }
 }
 

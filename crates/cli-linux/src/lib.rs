@@ -1,6 +1,6 @@
 //! The command line of `regent`: one binary for nodes, agents, operators and users.
 //!
-//! [`server`], [`agent`] and [`dev`] run services. Most other commands send requests to a cluster and print the response
+//! [`server`], [`agent`], [`serve`] and [`dev`] run services. Most other commands send requests to a cluster and print the response
 //! ([`regent_cli`]).
 //!
 //! Exit codes: 0 on success, 1 if a request fails or output cannot be written, 2 for a wrong command line or
@@ -20,6 +20,7 @@ mod machine;
 mod otlp_endpoint;
 mod process_one;
 mod recovery;
+mod serve;
 mod server;
 mod settings;
 #[cfg_attr(not(feature = "otlp"), path = "no_traces.rs")]
@@ -54,6 +55,9 @@ pub fn main() -> ExitCode {
     regent_panics::exit_on_panic(logging::report_panic, |panic| {
         logging::stop(Some(&anyhow::anyhow!("{panic}")));
     });
+    if let Some(code) = hold::run_internal() {
+        return code;
+    }
     regent_cli::main(args::tree, |matches, global| {
         match Command::from_arg_matches(matches) {
             Err(error) if error.kind() == ErrorKind::InvalidSubcommand => None,
@@ -66,10 +70,7 @@ pub fn main() -> ExitCode {
 fn run(command: Command, global: &GlobalOptions) -> anyhow::Result<ExitCode> {
     let is_long_running = matches!(
         command,
-        Command::Server(_)
-            | Command::Agent(AgentCommand::Run(_))
-            | Command::Lease(LeaseCommand::Hold(_))
-            | Command::Dev(_)
+        Command::Server(_) | Command::Agent(_) | Command::Lease(LeaseCommand::Hold(_)) | Command::Dev(_)
     );
     if is_long_running && let Some(code) = process_one::run_as_init()? {
         return Ok(code);
@@ -91,6 +92,13 @@ fn run(command: Command, global: &GlobalOptions) -> anyhow::Result<ExitCode> {
             };
             let traces = Traces::start(config.otlp_endpoint.as_ref(), "regent-agent", instance)?;
             return run_service(global.log_format, traces, agent::run(config));
+        }
+        Command::Agent(AgentCommand::Serve(flags)) => {
+            let config = serve::ServeConfig::load(global, *flags)?;
+            // One thread and a short queue, because each machine of a fleet runs it beside its real work.
+            let runtime = tokio_runtime::single_threaded()?;
+            logging::start(global.log_format, None, logging::SHORT_QUEUE)?;
+            return Ok(run_with_log(runtime, None, serve::run(config)));
         }
         Command::Lease(LeaseCommand::Hold(hold)) => return Ok(hold::run(hold, global)),
         Command::Template(TemplateCommand::Install(args)) => install::run(&args)?,
@@ -131,7 +139,16 @@ fn run_service(
     service: impl Future<Output = anyhow::Result<ExitCode>>,
 ) -> anyhow::Result<ExitCode> {
     let runtime = tokio_runtime::multi_threaded()?;
-    logging::start(log_format, traces.as_ref())?;
+    logging::start(log_format, traces.as_ref(), logging::LONG_QUEUE)?;
+    Ok(run_with_log(runtime, traces, service))
+}
+
+/// Runs a service whose log is started, and ends the log.
+fn run_with_log(
+    runtime: tokio::runtime::Runtime,
+    traces: Option<Traces>,
+    service: impl Future<Output = anyhow::Result<ExitCode>>,
+) -> ExitCode {
     unknown_variables::warn();
     let result = runtime.block_on(service);
     // Ends all tasks, which closes their spans before the last export.
@@ -141,5 +158,5 @@ fn run_service(
     }
     // The error goes through the log queue: writing to stderr directly could block forever.
     logging::stop(result.as_ref().err());
-    Ok(result.unwrap_or_else(|error| exit_code(&error)))
+    result.unwrap_or_else(|error| exit_code(&error))
 }

@@ -30,7 +30,9 @@ const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft::stream_append=
 /// Libraries that log whole messages or entries, with secrets and variables. Only their own names turn that on.
 const QUIET_LIBRARIES: &str = "bollard=warn,sled=warn,tungstenite=warn";
 /// Maximum number of lines that wait for the writer thread. A busy node at debug level produces them in a few seconds.
-const MAX_QUEUED_LINES: usize = 16_384;
+pub(crate) const LONG_QUEUE: usize = 16_384;
+/// The same for a service that logs little. A queue takes its memory even while it is empty.
+pub(crate) const SHORT_QUEUE: usize = 512;
 /// Timeout for writing the remaining lines when the process ends.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout if an error follows those lines. Longer, because the operator needs the error even from an overloaded machine.
@@ -40,11 +42,15 @@ const ERROR_TIMEOUT: Duration = Duration::from_secs(5);
 static QUEUE: Mutex<Option<Queue>> = Mutex::new(None);
 
 /// Starts logging, and exporting spans if `traces` is set.
-pub(crate) fn start(format: LogFormat, traces: Option<&Traces>) -> anyhow::Result<()> {
+pub(crate) fn start(
+    format: LogFormat,
+    traces: Option<&Traces>,
+    max_queued_lines: usize,
+) -> anyhow::Result<()> {
     let filter = crate::settings::from_environment("REGENT_LOG").unwrap_or_else(|| DEFAULT_FILTER.to_owned());
     let filter = EnvFilter::try_new(format!("{QUIET_LIBRARIES},{filter}"))
         .map_err(|e| UsageError(format!("invalid filter in REGENT_LOG={filter:?}: {e}")))?;
-    let queue = Queue::new(io::stderr())?;
+    let queue = Queue::new(io::stderr(), max_queued_lines)?;
     *QUEUE.lock() = Some(queue.clone());
     let layer = tracing_subscriber::fmt::layer()
         .with_writer(move || queue.clone())
@@ -96,8 +102,8 @@ enum Item {
 }
 
 impl Queue {
-    fn new(mut target: impl Write + Send + 'static) -> io::Result<Self> {
-        let (sender, items) = sync_channel(MAX_QUEUED_LINES);
+    fn new(mut target: impl Write + Send + 'static, max_lines: usize) -> io::Result<Self> {
+        let (sender, items) = sync_channel(max_lines);
         let write = move || {
             for item in items {
                 match item {
@@ -171,8 +177,8 @@ mod tests {
     fn fatal_error_is_whole_and_last() {
         let (release, released) = mpsc::channel();
         let (written, writes) = mpsc::channel();
-        let mut queue = Queue::new(BlockedWriter(released, written)).unwrap();
-        for _ in 0..2 * MAX_QUEUED_LINES {
+        let mut queue = Queue::new(BlockedWriter(released, written), LONG_QUEUE).unwrap();
+        for _ in 0..2 * LONG_QUEUE {
             queue.write_all(b"early\n").unwrap();
         }
         *QUEUE.lock() = Some(queue.clone());
@@ -187,17 +193,14 @@ mod tests {
     fn blocked_stderr_drops_lines_without_delay() {
         let (release, released) = mpsc::channel();
         let (written, lines) = mpsc::channel();
-        let mut queue = Queue::new(BlockedWriter(released, written)).unwrap();
-        for _ in 0..2 * MAX_QUEUED_LINES {
+        let mut queue = Queue::new(BlockedWriter(released, written), LONG_QUEUE).unwrap();
+        for _ in 0..2 * LONG_QUEUE {
             queue.write_all(b"line\n").unwrap();
         }
         drop(release);
         queue.close(String::new(), Duration::from_mins(1));
         let written = lines.try_iter().count();
         // The thread may have taken one line from the queue before it was full.
-        assert!(
-            (MAX_QUEUED_LINES..=MAX_QUEUED_LINES + 1).contains(&written),
-            "{written}"
-        );
+        assert!((LONG_QUEUE..=LONG_QUEUE + 1).contains(&written), "{written}");
     }
 }

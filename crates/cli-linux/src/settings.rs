@@ -1,4 +1,4 @@
-//! Loads the settings of `regent server` and `regent agent run`.
+//! Loads the settings of `regent server`, `regent agent run` and `regent agent serve`.
 //!
 //! Sources in order of precedence: flags, `REGENT_*` environment variables, the TOML file of `--config`, defaults.
 //! An unknown key in the file is an error. Unknown variables are ignored here; [`crate::unknown_variables`] reports them.

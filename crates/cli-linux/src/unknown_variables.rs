@@ -3,12 +3,13 @@
 //! They are no errors: Kubernetes sets `REGENT_...` variables for every Service whose name starts with `regent`.
 
 use crate::agent::config::AgentConfig;
+use crate::serve::ServeConfig;
 use crate::server::config::ServerConfig;
 use crate::settings::{Settings as _, variable};
 
-/// Known variables that are not settings of `server` or `agent run`, in lower case and without `REGENT_`. They belong to
-/// client commands, builds, tests and the files in `deploy/`, or are set for sessions and for programs of `lease hold`.
-const OTHER_VARIABLES: [&str; 21] = [
+/// Known variables that are not settings of a service, in lower case and without `REGENT_`. They belong to
+/// client commands, builds, tests and the files in `deploy/`, or are set for sessions, actions and programs of `lease hold`.
+const OTHER_VARIABLES: [&str; 25] = [
     "url",
     "token",
     "config",
@@ -23,6 +24,10 @@ const OTHER_VARIABLES: [&str; 21] = [
     "generation",
     "lease_name",
     "lease_token",
+    "action",
+    "command_id",
+    "sender",
+    "attempt",
     "agent",
     "user",
     "fencing_token",
@@ -49,7 +54,7 @@ pub(crate) fn warn() {
 
 /// Returns the unknown `REGENT_*` variables, each with the most similar setting.
 fn find(names: impl Iterator<Item = String>) -> Vec<String> {
-    let settings = [ServerConfig::keys(), AgentConfig::keys()].concat();
+    let settings = [ServerConfig::keys(), AgentConfig::keys(), ServeConfig::keys()].concat();
     let unknown = names.filter_map(|name| {
         let key = name.strip_prefix("REGENT_")?.to_ascii_lowercase();
         let setting = key.replace('_', "-");

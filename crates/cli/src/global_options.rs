@@ -189,7 +189,7 @@ fn hide_in(command: clap::Command, parents: &[&str], options: &[Arg]) -> clap::C
 
 /// Returns whether a global option has an effect on a command. An empty path is `regent` itself.
 fn is_used(path: &[&str], option: &str) -> bool {
-    let runs_service = matches!(path, ["server"] | ["agent", "run"]);
+    let runs_service = matches!(path, ["server"] | ["agent", "run" | "serve"]);
     let connects = !matches!(
         path,
         [
@@ -226,7 +226,7 @@ fn is_used(path: &[&str], option: &str) -> bool {
                 | "internal",
             ..
         ] | ["context", "use"]
-            | ["agent", "run" | "delete"]
+            | ["agent", "run" | "serve" | "delete"]
             | ["lease", "hold" | "release" | "force-release"]
             | ["lease", "prefix", "delete"]
             | ["template" | "provider", "delete"]
@@ -244,6 +244,7 @@ fn is_used(path: &[&str], option: &str) -> bool {
                 | ["session" | "user", "create"]
                 | ["session", "delete" | "restart" | "hibernate" | "wake"]
         ),
+        "url" if path == ["agent", "serve"] => true,
         "url" | "context" => connects && !runs_service,
         _ => connects,
     }

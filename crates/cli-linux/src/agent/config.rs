@@ -11,6 +11,7 @@ use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, Cpu, Memory, ReplicaName};
 use serde::{Deserialize, Serialize};
 
+use super::credentials::TokenFlag;
 use crate::global_options::GlobalOptions;
 use crate::memory_size;
 use crate::otlp_endpoint::OtlpEndpoint;
@@ -430,27 +431,19 @@ impl AgentConfig {
     }
 
     /// Loads the settings from all sources.
-    ///
-    /// A flag for one kind of token overrides the other kinds from the environment: many shells have a `REGENT_TOKEN` for
-    /// client commands, which must not conflict with `--token-file`.
     pub(crate) fn load(file: Option<&Path>, flags: Self) -> anyhow::Result<Self> {
-        let token = flags.token.is_some();
-        let token_file = flags.token_file.is_some();
-        let join_token_file = flags.join_token_file.is_some();
+        let flag = TokenFlag::of(
+            flags.token.as_deref(),
+            flags.token_file.as_deref(),
+            flags.join_token_file.as_deref(),
+        );
         let mut config = load(file, flags)?;
         let has_token = |file: &&Path| {
             let text = std::fs::read_to_string(file).unwrap_or_default();
             Figment::from(Toml::string(&text)).contains("token")
         };
         config.file_with_token = file.filter(has_token).map(Path::to_owned);
-        if join_token_file {
-            config.token = None;
-            config.token_file = None;
-        } else if token_file {
-            config.token = None;
-        } else if token {
-            config.token_file = None;
-        }
+        flag.override_others(&mut config.token, &mut config.token_file);
         Ok(config)
     }
 }

@@ -28,11 +28,12 @@ const KILL_ROUNDS: u32 = 500;
 /// Pause between two attempts, as in the script.
 const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Ignores the signals that a service manager sends to all processes, and waits until the watchdog's socket closes. Each round
-/// then kills the tree from the top, so that no script goes on after its step was killed. The shell reaps zombies while it waits
-/// for a command. Only kernels with `CONFIG_PROC_CHILDREN` have the files `children`.
+/// Ignores the signals that a service manager sends to all processes, and waits for the watchdog. A line from it says that
+/// no descendant is left. If its socket closes without one, each round kills the tree from the top, so that no script goes on after
+/// its step was killed. The shell reaps zombies while it waits for a command. Only kernels with `CONFIG_PROC_CHILDREN` have
+/// the files `children`.
 const SCRIPT: &str = r#"trap "" TERM INT HUP QUIT USR1 USR2 PIPE
-echo; read -r _
+echo; read -r _ && exit
 add_children() {
   if [ -e /proc/$$/task/$$/children ]; then
     for file in /proc/$1/task/*/children; do line=; read -r line < "$file"; found="$found $line"; done
@@ -54,7 +55,7 @@ while found=; add_children $$; set -- $found; [ $# -gt 0 ] && [ $((round += 1)) 
 done"#;
 
 /// Runs `regent internal backstop`.
-pub(crate) fn main(args: &WatchdogArgs) -> ExitCode {
+pub(super) fn main(args: &WatchdogArgs) -> ExitCode {
     match run(args) {
         Ok(()) => ExitCode::SUCCESS,
         // `hold` reports that the watchdog did not start.
@@ -79,7 +80,9 @@ fn run(args: &WatchdogArgs) -> io::Result<()> {
         .stderr(Stdio::null())
         .exec();
     stream.write_all(b"\n")?;
-    let _ = stream.read_exact(&mut [0]);
+    if stream.read_exact(&mut [0]).is_ok() {
+        return Ok(());
+    }
     for _ in 0..KILL_ROUNDS {
         if descendants.kill(None).is_ok_and(|have_ended| have_ended) {
             break;

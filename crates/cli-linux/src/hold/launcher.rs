@@ -39,7 +39,7 @@ const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Flags of `regent internal launch`.
 #[derive(Debug, Clone, clap::Args)]
-pub(crate) struct LaunchArgs {
+pub(super) struct LaunchArgs {
     /// Name of the abstract socket of the watchdog.
     #[arg(long)]
     pub(super) socket: String,
@@ -85,7 +85,7 @@ impl LaunchArgs {
 }
 
 /// Runs the launcher.
-pub(crate) fn main(args: &LaunchArgs) -> ExitCode {
+pub(super) fn main(args: &LaunchArgs) -> ExitCode {
     ExitCode::from(launch(args).unwrap_or_else(|error| {
         output::error(&error);
         exit_code::HOLD_FAILED

@@ -10,7 +10,7 @@ pub(super) const MAX_LINE: usize = 200;
 
 /// Message from `hold` to the watchdog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
-pub(super) enum WatchdogCommand {
+pub(crate) enum WatchdogCommand {
     /// The lease is valid until this time, by `clock::boot_ms`.
     #[display("until {_0}")]
     ValidUntil(u64),

@@ -47,7 +47,7 @@ const SURVIVOR_KILL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Flags of `regent internal watchdog` and `backstop`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct WatchdogArgs {
+pub(super) struct WatchdogArgs {
     /// Name of the abstract socket of `hold`.
     #[arg(long)]
     pub(super) socket: String,
@@ -80,19 +80,23 @@ impl WatchdogArgs {
 }
 
 /// Runs the watchdog.
-pub(crate) fn main(args: &WatchdogArgs, backstop_socket: &str) -> ExitCode {
+pub(super) fn main(args: &WatchdogArgs, backstop_socket: &str) -> ExitCode {
     // After an error, the program must not run unwatched. The backstop kills it as soon as this socket closes.
-    let Ok(_backstop) = connect_to_backstop(backstop_socket) else {
+    let Ok(mut backstop) = connect_to_backstop(backstop_socket) else {
         return ExitCode::FAILURE;
     };
     match Watchdog::start(args).and_then(Watchdog::run) {
-        Ok(()) => ExitCode::SUCCESS,
+        Ok(()) => {
+            // Spares the backstop its search for descendants.
+            let _ = backstop.write_all(b"\n");
+            ExitCode::SUCCESS
+        }
         // `hold` notices the closed socket and reports the failure. Stderr belongs to the program.
         Err(_) => ExitCode::FAILURE,
     }
 }
 
-/// Waits until the backstop is ready. It kills all its descendants when the returned socket closes.
+/// Waits until the backstop is ready. It kills all its descendants when the returned socket closes without a line.
 fn connect_to_backstop(socket: &str) -> io::Result<UnixStream> {
     let mut stream = UnixStream::connect_addr(&SocketAddr::from_abstract_name(socket)?)?;
     stream.read_exact(&mut [0])?;
@@ -104,6 +108,8 @@ struct Connection {
     stream: UnixStream,
     /// Received bytes of an incomplete line.
     partial_line: Vec<u8>,
+    /// Messages that have arrived together with the first one.
+    early: Vec<WatchdogCommand>,
 }
 
 /// State of the terminal that the program may use.
@@ -150,6 +156,7 @@ impl Watchdog {
         let mut connection = Connection {
             stream: UnixStream::connect_addr(&SocketAddr::from_abstract_name(&args.socket)?)?,
             partial_line: Vec::new(),
+            early: Vec::new(),
         };
         let valid_until = connection.receive_validity()?;
         connection.stream.set_nonblocking(true)?;
@@ -377,8 +384,11 @@ impl Connection {
         let deadline = boot_ms() + timeout_ms;
         loop {
             let (commands, is_closed) = self.receive();
-            match commands.first() {
-                Some(WatchdogCommand::ValidUntil(time)) => return Ok(*time),
+            match commands.split_first() {
+                Some((WatchdogCommand::ValidUntil(time), rest)) => {
+                    self.early = rest.to_vec();
+                    return Ok(*time);
+                }
                 Some(_) => return Err(io::ErrorKind::InvalidData.into()),
                 None if is_closed => return Err(io::ErrorKind::UnexpectedEof.into()),
                 None if boot_ms() >= deadline => return Err(io::ErrorKind::TimedOut.into()),
@@ -401,7 +411,7 @@ impl Connection {
                 io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
             ),
         };
-        let mut commands = Vec::new();
+        let mut commands = std::mem::take(&mut self.early);
         while let Some(length) = self.partial_line.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = self.partial_line.drain(..=length).take(length).collect();
             match std::str::from_utf8(&line).map(str::parse) {

@@ -199,7 +199,7 @@ async fn join(args: &JoinArgs, token: &JoinToken, layout: &Layout, plan: &Plan) 
         MachineRole::Agent => service::proxies_of_agent(layout),
     };
     let found = VerifiedCluster::find(token, proxies).await;
-    let found = found.map_err(|error| explain_own_address(token).unwrap_or(error));
+    let found = found.map_err(|error| explain_own_address(token).unwrap_or_else(|| error.into()));
     let is_copy = match &found {
         Ok(cluster) => has_store_of_a_member(cluster, token, &machine, layout).await,
         Err(_) => false,

@@ -26,6 +26,7 @@ not set here. It cannot change the others, except to lower its capacity.";
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     Run(LinuxOnly),
+    Serve(LinuxOnly),
     /// List agents. A user sees those that list her as a sender.
     List {
         /// Show only agents with this label; repeatable, and they must have all.
