@@ -1,5 +1,6 @@
 //! Agents of the Rust client, and the users who send commands to them. The Python client has the same tests.
 
+mod rollouts;
 mod running;
 
 use regent_client::{Client, CustomAgent, Error, ReceivedCommand};

@@ -16,6 +16,7 @@ mod port_forward;
 pub(crate) mod provider;
 mod quota;
 pub(crate) mod secret;
+mod senders;
 pub(crate) mod session;
 mod session_actions;
 mod session_status;

@@ -67,13 +67,13 @@ impl Call {
 }
 
 /// A run of the command line in the background.
-struct Cli {
+pub(super) struct Cli {
     child: Child,
     notes: std::sync::mpsc::Receiver<String>,
 }
 
 impl Cli {
-    fn start(dev: &Dev, args: &[&str]) -> Self {
+    pub(super) fn start(dev: &Dev, args: &[&str]) -> Self {
         let mut command = dev.command_at(0, args);
         let mut child = command
             .stdout(Stdio::null())
@@ -88,7 +88,7 @@ impl Cli {
 
     /// Waits for a line on stderr that contains this text.
     #[track_caller]
-    fn expect(&self, text: &str) {
+    pub(super) fn expect(&self, text: &str) {
         let mut seen = Vec::new();
         while let Ok(line) = self.notes.recv_timeout(WAIT_TIMEOUT) {
             if line.contains(text) {
@@ -99,7 +99,7 @@ impl Cli {
         panic!("no line has {text:?}: {seen:?}");
     }
 
-    async fn exit_code(&mut self) -> Option<i32> {
+    pub(super) async fn exit_code(&mut self) -> Option<i32> {
         until("the end of the program", || self.child.try_wait().unwrap())
             .await
             .code()

@@ -139,6 +139,9 @@ write POST agents/register '{"agentId": "reserved", "platform": "docker", "allow
 write POST agents/away/commands '{"action": "waits", "payload": {"a": 1}, "expiresIn": "1h"}'
 write POST agents/away/commands '{"action": "cancelled", "timeout": "1m", "maxAttempts": 2}'
 for step in cancel retry cancel; do write POST "commands/$(jq -r .commandId response)/$step"; done
+write POST agents/register '{"agentId": "away", "labels": {"role": "web"}}'
+write POST rollouts '{"name": "waits", "labels": {"role": "web"}, "action": "deploy", "payload": {"a": 1}, "maxParallel": 1}'
+write POST tokens '{"join": "agent:web-*", "expiresIn": "1h", "labels": {"role": "web"}, "senders": {"users": ["alice"]}}'
 write POST agents/away/cordon
 write POST agents/register '{"agentId": "worker", "platform": "process", "region": "eu", "labels": {"disk": "fast"}}'
 api POST agents/worker/token | jq -r .token >agent.token
@@ -203,12 +206,15 @@ write POST agents/deleted/commands "$(jq -n '{action: "trimmed", payload: ("x" *
 write DELETE agents/deleted
 write POST agents/worker/commands '{"action": "unknown"}'
 await "commands/$(jq -r .commandId response)" '.status == "failed"'
+write POST rollouts '{"name": "failed", "labels": {"disk": "fast"}, "region": "eu", "action": "unknown", "timeout": "1m"}'
+await rollouts/failed '.status == "failed"'
+write PUT lease-prefixes/read%2F '{"readers": ["alice"]}'
 
 "$regent" cluster recovery-key >"$out/recovery-key"
 kill -9 "$second"
 await users '.code == "no_quorum"'
 "$regent" cluster backup --stale "$out/state.backup"
-for path in users tokens identity-providers templates agents sessions homes commands leases lease-prefixes cluster/default-quota; do
+for path in users tokens identity-providers templates agents sessions homes commands rollouts rollouts/failed/agents leases lease-prefixes cluster/default-quota; do
     api GET "$path?consistency=stale" | jq --arg path "$path" '{($path): .}'
 done >responses
 api GET 'secrets?scope=templates&consistency=stale' | jq '{"secrets?scope=templates": .}' >>responses

@@ -12,6 +12,7 @@ use regent_types::duration::HumanDuration;
 use regent_types::session::{Session, SessionState};
 use regent_types::{AgentId, Cpu, Memory, ReplicaName, UserName};
 
+use super::senders;
 use crate::linux_only::LinuxOnly;
 use crate::output::{self, Format, or_dash};
 use crate::pairs;
@@ -73,7 +74,7 @@ pub(crate) enum Command {
         #[arg(long, conflicts_with_all = ["users", "groups"])]
         allow_all: bool,
         /// Let a user, or `group:NAME`, send custom actions; repeatable, replaces all existing senders. '' means nobody.
-        #[arg(long = "sender", value_name = "NAME", value_parser = sender)]
+        #[arg(long = "sender", value_name = "NAME", value_parser = senders::parse)]
         senders: Vec<Senders>,
     },
     /// Give an agent no new sessions, and hold its custom commands. Running sessions and commands continue.
@@ -129,27 +130,6 @@ pub(crate) enum Command {
         /// ID of the agent.
         id: AgentId,
     },
-}
-
-pub(super) fn sender(text: &str) -> Result<Senders, String> {
-    let mut senders = Senders::default();
-    if let Some(group) = text.strip_prefix("group:") {
-        senders.groups.push(group.to_owned());
-    } else if !text.is_empty() {
-        senders
-            .users
-            .push(UserName::new(text).map_err(|error| error.to_string())?);
-    }
-    Ok(senders)
-}
-
-/// Returns `None` without `--sender`.
-pub(super) fn all_senders(flags: Vec<Senders>) -> Option<Senders> {
-    flags.into_iter().reduce(|mut all, more| {
-        all.users.extend(more.users);
-        all.groups.extend(more.groups);
-        all
-    })
 }
 
 const COLUMNS: [&str; 15] = [
@@ -262,7 +242,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 allowed_users: sets_access.then_some(users),
                 allowed_groups: sets_access.then_some(groups),
                 allow_all,
-                senders: all_senders(senders),
+                senders: senders::all(senders),
                 ..RegisterAgent::new(id)
             };
             one(client.register_agent(&agent).await?)

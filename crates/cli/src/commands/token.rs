@@ -7,7 +7,7 @@ use regent_types::auth::{ApiToken, CreateToken, Role};
 use regent_types::duration::HumanDuration;
 use regent_types::{TokenId, UserName};
 
-use super::agent;
+use super::senders;
 use crate::output::{self, Format, or_dash};
 use crate::{join_token, pairs};
 
@@ -51,7 +51,7 @@ pub(crate) enum Command {
         #[arg(long = "label", value_name = "KEY=VALUE", value_parser = pairs::label, requires = "join")]
         labels: Vec<(String, String)>,
         /// User, or `group:NAME`, who may send custom actions to those agents; repeatable.
-        #[arg(long = "sender", value_name = "NAME", value_parser = agent::sender, requires = "join")]
+        #[arg(long = "sender", value_name = "NAME", value_parser = senders::parse, requires = "join")]
         senders: Vec<Senders>,
     },
     /// List tokens without their secrets.
@@ -109,7 +109,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 join,
                 uses,
                 labels: pairs::unique("--label", labels)?,
-                senders: agent::all_senders(senders),
+                senders: senders::all(senders),
             };
             // A machine of a fleet has nothing but this token, so it gets the form with the addresses and the CA.
             let token = if body.labels.is_empty() && body.senders.is_none() {

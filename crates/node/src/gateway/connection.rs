@@ -502,6 +502,7 @@ impl Connection {
             }
         }
         self.on_leases(state, epoch, now, wall);
+        self.describe_if_due(now, state);
         if agent.leading().is_none_or(|leading| leading.epoch != epoch) {
             return; // standby replicas receive no commands
         }
@@ -549,7 +550,6 @@ impl Connection {
                     }
                 }
                 self.report_due(now);
-                self.describe_if_due(now);
                 // `socket` calls `on_state` after each timer, which dispatches due commands.
                 self.dispatch.next_at.take_if(|at| now >= *at);
             }

@@ -165,6 +165,11 @@ END"
     let binding = json!({ "apiVersion": "v1", "kind": "Binding", "metadata": { "name": pod }, "target": { "name": machine } });
     namespace.administer(&format!("echo '{binding}' | kubectl create -f -"));
     waits_for("its pod to start", async || impatient.start(&first).await).await;
+    // Kubernetes marks pods only at the moment at which it gives up their node. On a busy machine, that has passed without this heartbeat.
+    namespace.administer(&format!(
+        r#"kubectl patch node {machine} --subresource status -p "status: {{conditions: [
+           {{type: Ready, status: 'True', lastHeartbeatTime: '$(date -u +%FT%TZ)'}}]}}""#
+    ));
     namespace.administer(
         r#"kubectl patch $(kubectl get pod -o name) --subresource status -p 'status: {phase: Running,
            conditions: [{type: Ready, status: "True"}, {type: ContainersReady, status: "True"}],

@@ -10,6 +10,7 @@ mod agents;
 mod bytes;
 mod console;
 mod events;
+mod fleets;
 mod issuer;
 mod leases;
 mod limits;

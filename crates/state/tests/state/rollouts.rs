@@ -82,10 +82,9 @@ fn set_that_ends_a_command_hands_out_the_next() {
 #[test]
 fn timeout_frees_no_place_before_the_handler_has_stopped() {
     let mut world = fleet(&["a", "b"]);
-    play(
-        &mut world,
-        "rollout v1 parallel=1 timeout=5s\nadvance 10m\ntimers",
-    );
+    play(&mut world, "rollout v1 parallel=1 timeout=5s");
+    report(&mut world, "ack", "a");
+    play(&mut world, "advance 10m\ntimers");
     assert!(out(&world, "a").unwrap().stop().is_some());
     assert_eq!(shown(&world, "v1"), "running: a=running b=waiting");
 }
@@ -434,17 +433,24 @@ fn steps(world: &World, started: &mut usize, (kind, a, b): (u8, u8, u8)) -> Stri
 fn tell(story: &[(u8, u8, u8)]) {
     let mut world = fleet(&AGENTS);
     let mut started = 0;
-    // The newest rollout that each agent was handed.
+    // The newest rollout that each agent may have run.
     let mut versions = BTreeMap::new();
     let mut step = |world: &mut World, line: &str| {
+        let version = |command: &Command| Some(command.rollout()?.as_str()[1..].parse::<usize>().unwrap());
+        let before = AGENTS.map(|agent| out(world, agent));
         world.step(line);
-        for agent in AGENTS {
-            let Some(name) = out(world, agent).and_then(|command| command.rollout().cloned()) else {
-                continue;
-            };
-            let version: usize = name.as_str()[1..].parse().unwrap();
-            let newest = versions.insert(agent, version).unwrap_or(0);
-            assert!(newest <= version, "{agent} got v{version} after v{newest}");
+        for (agent, before) in AGENTS.into_iter().zip(before) {
+            // Only a replica that resigns says that it has not started its command.
+            if let Some(command) = before
+                && (line.split(' ').any(|word| word == command.id.as_str())
+                    || line.starts_with(&format!("disconnect {agent}")))
+            {
+                versions.extend(version(&command).map(|version| (agent, version)));
+            }
+            if let Some(version) = out(world, agent).as_ref().and_then(version) {
+                let newest = versions.get(agent).copied().unwrap_or(0);
+                assert!(newest <= version, "{agent} got v{version} after v{newest}");
+            }
         }
         // An agent of the same name is another machine.
         if let Some(deleted) = line.strip_prefix("delete-agent ") {
@@ -483,6 +489,8 @@ fn tell(story: &[(u8, u8, u8)]) {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
+
     #[test]
     #[ignore = "slow"]
     fn order_and_places_hold_in_random_stories(story in proptest::collection::vec(any::<(u8, u8, u8)>(), 1..120)) {

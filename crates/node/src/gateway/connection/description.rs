@@ -48,13 +48,6 @@ impl Connection {
         (now, wall): (u64, Time),
         state: &State,
     ) {
-        if state.feature_level() < LEVEL {
-            return self.refuse(
-                "level",
-                "`describe` needs an upgrade of all nodes".to_owned(),
-                wall,
-            );
-        }
         let Some(agent) = state.agent(&self.params.agent) else {
             return;
         };
@@ -72,7 +65,7 @@ impl Connection {
             Ok(described) => {
                 self.description.latest = Some(described);
                 self.description.is_held = true;
-                self.describe_if_due(now);
+                self.describe_if_due(now, state);
             }
             Err(error) => self.refuse(
                 "malformed",
@@ -82,11 +75,15 @@ impl Connection {
         }
     }
 
-    pub(super) fn describe_if_due(&mut self, now: u64) {
-        if now >= self.description.not_before
+    /// Proposes the held description. During an upgrade it stays held, because the agent sends it only once.
+    pub(super) fn describe_if_due(&mut self, now: u64, state: &State) {
+        if self.description.next_due().is_none_or(|due| now < due) {
+            return;
+        }
+        self.description.not_before = now + DESCRIPTION_INTERVAL_MS;
+        if state.feature_level() >= LEVEL
             && let Some(operation) = self.description.take_held()
         {
-            self.description.not_before = now + DESCRIPTION_INTERVAL_MS;
             self.report(ReportSubject::Agent, operation);
         }
     }

@@ -48,6 +48,7 @@ GET /cluster | without the problems of homes and sessions | cluster
 hello | changes the agent | | {"protocol":3,"runtimeId":"r","leases":[{"name":"agent/$agent","token":$fencing},{"name":"agent/$other","token":$theirs}],"registration":{"agentId":"$agent","region":"forged"}} | agents/$agent has forged
 heartbeat | health | | {"problem":"forged"} | agents/$agent has forged
 heartbeat | capacity | | {"capacity":{"maxSessions":7}} | agents/$agent has "maxSessions":7
+describe | | | {"labels":{"a":"forged"}} | agents/$agent has forged
 ack | | | {"commandId":"$command"} | commands/$command has "acknowledged"
 progress | | | {"commandId":"$command","message":"forged"} | sessions/$starting has forged
 complete | | | {"commandId":"$command","result":{"a":"forged"}} | commands/$command has forged

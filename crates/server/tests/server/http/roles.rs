@@ -27,7 +27,7 @@ const CALLERS: [&str; 7] = [
 /// One request per line: `METHOD PATH | variant | body | option`. `$name` is a field of [`Records`].
 ///
 /// Options: `shows TEXT` permits the request only if the response contains the text. `ends` replaces the records after a
-/// success. A number is a status that follows the check of the permission, besides 2xx and 409.
+/// success. `hides` takes 400 for a refusal. A number is a status that follows the check of the permission, besides 2xx and 409.
 const CASES: &str = r#"
 POST /auth/login | | {"username":"$user","password":"$password"}
 POST /auth/logout | | | ends
@@ -91,6 +91,7 @@ POST /agents/register | `senders` | {"agentId":"$agent","senders":{}}
 GET /agents/connect?agent_id=$agent | | | ends
 GET /agents/streams/1-00000000000000000000000000000000?agent_id=$agent | | | 404
 GET /agents/$agent
+GET /agents/$served | the owner is a sender
 POST /agents/$agent/cordon
 POST /agents/$agent/drain
 POST /agents/$agent/uncordon
@@ -114,6 +115,13 @@ POST /commands/$sent/cancel | sent by the owner
 POST /commands/$sent/retry | sent by the owner
 DELETE /commands/$command | | | ends
 DELETE /commands/$sent | sent by the owner | | ends
+POST /rollouts | the owner is a sender | {"region":"$served","action":"ping"} | hides
+GET /rollouts?limit=1000 | | | shows $rollout
+GET /rollouts/$rollout
+GET /rollouts/$rollout/agents
+POST /rollouts/$rollout/cancel
+POST /rollouts/$rollout/retry
+DELETE /rollouts/$rollout | | | ends
 GET /leases | | | shows $lease
 GET /leases/$lease
 GET /leases/$lease/watch
@@ -176,6 +184,7 @@ DELETE /tokens/$key | token of the agent | | ends
 GET /events?after=$start&kinds=template,session | of sessions | | shows $session
 GET /events?after=$start&kinds=template,agent | of agents | | shows $agent
 GET /events?after=$start&kinds=template,command | of commands | | shows $command
+GET /events?after=$start&kinds=template,rollout | of rollouts | | shows $rollout
 GET /events?after=$start&kinds=template,lease | of leases | | shows $lease
 GET /events?after=$start&kinds=template,lease | of lease prefixes | | shows $prefix
 GET /events?after=$start&kinds=template,user | of users | | shows $user
@@ -326,7 +335,7 @@ impl Case {
         let mut response = request.body(records.fill(self.body)).send().await.unwrap();
         let status = response.status().as_u16();
         let is_hidden = status == 404 && [path, self.body].iter().any(|text| text.contains("$reserved"));
-        if matches!(status, 401 | 403) || is_hidden {
+        if matches!(status, 401 | 403) || is_hidden || (status == 400 && self.option == "hides") {
             return false;
         }
         if !(status < 300 || status == 409 || status.to_string() == self.option) {
@@ -390,11 +399,14 @@ impl Records {
         let served = format!("served{number}");
         post(
             "/agents/register",
-            json!({ "agentId": served, "senders": { "users": [user] } }),
+            json!({ "agentId": served, "region": served, "senders": { "users": [user] } }),
         )
         .await;
         let send = format!("/api/v1/agents/{served}/commands");
         let sent = owner.post(&send, json!({ "action": "ping" })).await.is(202);
+        let rollout = format!("rollout{number}");
+        let body = json!({ "name": rollout, "region": served, "action": "ping" });
+        owner.post("/api/v1/rollouts", body).await.is(201);
         let acquire = format!("/api/v1/leases/{lease}/acquire");
         let request = json!({ "holder": "a", "ttlMs": 3_600_000 });
         let grant = owner.post(&acquire, request).await.is(200);
@@ -441,6 +453,7 @@ impl Records {
             ("$key", text(&key["id"])),
             ("$command", text(&commands.body["commands"][0]["commandId"])),
             ("$served", served),
+            ("$rollout", rollout),
             ("$sent", text(&sent.body["commandId"])),
             ("$fencing", grant.body["token"].to_string()),
             ("$provider", provider),

@@ -26,7 +26,7 @@ pub(super) fn with_status(
         .collect()
 }
 
-/// Gives an agent its turn. The command fails at once if the sender has lost the right to send it.
+/// Gives an agent its turn. The command fails immediately if the sender has lost the right to send it.
 pub(super) fn start(txn: &mut Txn<'_>, rollout: &Rollout, agent: &AgentId) {
     let mut recipient = find(txn.state(), rollout.started, agent).expect("a ready agent has a recipient");
     let command = match command_of(txn.state(), &recipient) {
