@@ -177,10 +177,8 @@ async fn executable_files_are_actions() {
     let id = who["commandId"].as_str().unwrap();
     assert_eq!(who["result"], format!("{id} admin 1 agent/web {token}"));
     let env = fleet.run("env").await["result"].to_string();
-    assert!(
-        env.contains("REGENT_ACTION=env") && !env.contains(&fleet.token),
-        "{env}"
-    );
+    assert!(env.contains("REGENT_ACTION=env"));
+    assert!(!env.contains(&fleet.token));
     assert_ended_as(
         &fleet.run("fail").await,
         "failed",

@@ -17,7 +17,6 @@ use tokio::net::TcpStream;
 
 use crate::Error;
 use crate::connect::{Resolver, parse_server, proxy_of, proxy_settings, require_private};
-use crate::enrolment::Upkeep;
 
 /// Default timeout of one call, including all retries. Longer than a failover of the cluster and than the deadline of a
 /// node for one write (10 s).
@@ -47,8 +46,16 @@ pub struct Client {
     timeout: Duration,
     pub(crate) consistency: Consistency,
     pub(crate) ca_file: Option<Arc<Path>>,
-    /// Files of an enrolment that this client keeps current.
     pub(crate) upkeep: Upkeep,
+}
+
+/// The stored files of an enrolment that a client was made from, and keeps current.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Upkeep {
+    /// Whether its CA file is the stored one.
+    pub(crate) has_ca: bool,
+    /// Data folder from which its URLs come.
+    pub(crate) urls_in: Option<Arc<Path>>,
 }
 
 /// The servers of a cluster with the connections to them. Shared by all clones of a client.

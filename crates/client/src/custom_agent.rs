@@ -26,7 +26,8 @@ use serde_json::Value;
 use tokio::sync::{Mutex, watch};
 
 use self::handler::Handlers;
-pub use self::handler::{ActionResult, HandlerError, ReceivedCommand, Validity};
+pub use self::handler::{HandlerError, ReceivedCommand, Validity};
+pub use self::outcome::ActionResult;
 use self::signals::StopSignals;
 use self::term::{Settings, Term};
 use self::worker::Worker;

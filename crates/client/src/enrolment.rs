@@ -19,8 +19,8 @@ use regent_tls::{JoinToken, Trust};
 use regent_types::AgentId;
 
 use self::folder::{CA, Folder, TOKEN, URLS};
-pub(crate) use self::upkeep::Upkeep;
 pub use self::verified::VerifiedCluster;
+use crate::client::{Upkeep, display_name};
 use crate::{Client, Error};
 
 /// Bounds of the delay between two attempts to reach the cluster.
@@ -110,7 +110,7 @@ impl Enrolment {
     pub fn new(agent: AgentId, data: impl Into<PathBuf>) -> Self {
         Self {
             agent,
-            folder: Folder::new(data.into()),
+            folder: Folder::new(data),
             servers: Vec::new(),
             trust: Trust::default(),
         }
@@ -143,7 +143,7 @@ impl Enrolment {
             && let Some(urls) = self.folder.read_urls()?
         {
             credentials.servers = urls;
-            credentials.upkeep.urls_in = Some(self.folder.clone());
+            credentials.upkeep.urls_in = Some(self.folder.path().into());
         }
         if self.trust.ca.is_none() && self.folder.read(CA)?.is_some() {
             credentials.trust.ca = Some(self.folder.file(CA));
@@ -200,7 +200,7 @@ impl Enrolment {
         if !self.servers.is_empty() {
             let parsed = self.servers.iter().map(|url| crate::parse_server(url));
             let parsed = parsed.collect::<Result<Vec<_>, _>>().map_err(invalid)?;
-            token.urls = parsed.iter().map(crate::client::display_name).collect();
+            token.urls = parsed.iter().map(display_name).collect();
         }
         verified::require_https(&token.urls)?;
         Ok(Some(token))

@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use super::outcome::ActionResult;
 use super::runs::{Delivery, Returned};
 use crate::clock::boot_ms;
 
@@ -25,15 +26,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Error of a handler. The sender of the command gets its text.
 pub type HandlerError = Box<dyn std::error::Error + Send + Sync>;
-
-/// Result of a handler that writes its own JSON.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ActionResult {
-    /// JSON text. The sender gets it as it is, with the order of its keys and the digits of its numbers.
-    Json(String),
-    /// The action has completed, but its result is left out. The reason continues "the result", as in "has too many bytes".
-    Omitted(String),
-}
 
 pub(super) type Handler =
     Arc<dyn Fn(ReceivedCommand) -> BoxFuture<'static, Result<ActionResult, HandlerError>> + Send + Sync>;

@@ -6,7 +6,14 @@ use regent_types::{CommandId, Time, json_text};
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::Utf8Bytes;
 
-use super::handler::ActionResult;
+/// Result of a handler that writes its own JSON.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ActionResult {
+    /// JSON text. The sender gets it as it is, with the order of its keys and the digits of its numbers.
+    Json(String),
+    /// The action has completed, but its result is left out. The reason continues "the result", as in "has too many bytes".
+    Omitted(String),
+}
 
 /// A `complete` or `failed` frame. Cheap to clone.
 #[derive(Clone)]

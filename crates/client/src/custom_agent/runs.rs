@@ -10,8 +10,7 @@ use std::collections::VecDeque;
 use regent_types::frame::{Ack, CommandFrame, FailedFrame};
 use regent_types::{CommandId, FencingToken};
 
-use super::handler::ActionResult;
-use super::outcome::Outcome;
+use super::outcome::{ActionResult, Outcome};
 
 /// Characters of an error that are sent. The cluster stores no more.
 const MAX_ERROR_CHARS: usize = 2_000;

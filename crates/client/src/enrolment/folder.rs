@@ -5,7 +5,6 @@
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use tempfile::NamedTempFile;
@@ -23,12 +22,16 @@ const LOCK: &str = "token.lock";
 /// Interval at which a replica checks whether another one has ended its exchange.
 const LOCK_INTERVAL: Duration = Duration::from_millis(50);
 
-#[derive(Debug, Clone)]
-pub(crate) struct Folder(Arc<Path>);
+#[derive(Debug)]
+pub(super) struct Folder(PathBuf);
 
 impl Folder {
-    pub(super) fn new(path: PathBuf) -> Self {
+    pub(super) fn new(path: impl Into<PathBuf>) -> Self {
         Self(path.into())
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.0
     }
 
     pub(super) fn file(&self, name: &str) -> PathBuf {

@@ -3,22 +3,13 @@
 use super::folder::Folder;
 use crate::{Client, Error};
 
-/// The stored files that a client was made from.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Upkeep {
-    /// Whether its CA file is the stored one.
-    pub(super) has_ca: bool,
-    /// Folder from which its URLs come.
-    pub(super) urls_in: Option<Folder>,
-}
-
 impl Client {
     /// Stores a rotated CA, and those of the announced members that this client uses. Returns false if no node has answered.
     pub(crate) async fn update_enrolment(&self, members: &[String]) -> bool {
         let mut urls = self.servers();
         urls.retain(|url| members.contains(url));
         urls.sort();
-        if let Some(folder) = self.upkeep.urls_in.clone()
+        if let Some(folder) = self.upkeep.urls_in.as_deref().map(Folder::new)
             && !urls.is_empty()
         {
             let store = move || {
