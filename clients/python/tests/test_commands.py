@@ -1,64 +1,18 @@
-"""Waiting for commands, against scripted nodes. Needs no cluster."""
+"""Waiting for commands and rollouts, against scripted nodes. Needs no cluster."""
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import dataclass
 from typing import Any
 
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import TestServer as Server
 from cluster import PATIENCE
+from scripted_api import problem, scripted, serving
 
-from regent_client import AsyncClient, _commands, _transport, errors
-from regent_client.records import CommandProgress
+from regent_client import _transport, _waiting, errors
+from regent_client.records import CommandProgress, RolloutCounts
 
 OPEN = {"commandId": "c", "status": "sent", "completedAt": None, "revision": 1}
 COMPLETED = {**OPEN, "status": "completed", "completedAt": "now", "result": 7, "revision": 9}
-
-
-@dataclass
-class Request:
-    line: str
-    key: str | None
-    body: Any
-
-
-def problem(status: int, code: str) -> web.Response:
-    return web.json_response({"code": code, "status": status}, status=status)
-
-
-@contextlib.asynccontextmanager
-async def serving(answer: Callable[[web.Request], Awaitable[web.Response]]) -> AsyncIterator[AsyncClient]:
-    application = web.Application()
-    application.router.add_route("*", "/{path:.*}", answer)
-    async with (
-        Server(application, handler_cancellation=True) as one,
-        Server(application, handler_cancellation=True) as two,
-        AsyncClient([f"127.0.0.1:{one.port}", f"127.0.0.1:{two.port}"], "token", timeout=PATIENCE) as client,
-        asyncio.timeout(PATIENCE),
-    ):
-        yield client
-
-
-@contextlib.asynccontextmanager
-async def scripted(*answers: dict[str, Any] | web.Response | None) -> AsyncIterator[tuple[AsyncClient, list[Request]]]:
-    """Gives one answer to each request. `None` stands for a frozen node."""
-    requests: list[Request] = []
-
-    async def answer(request: web.Request) -> web.Response:
-        line = f"{request.method} {request.query_string}".strip()
-        body = await request.json() if request.can_read_body else None
-        requests.append(Request(line, request.headers.get("Idempotency-Key"), body))
-        reply = answers[len(requests) - 1]
-        if reply is None:
-            await asyncio.Event().wait()
-        return reply if isinstance(reply, web.Response) else web.json_response(reply)
-
-    async with serving(answer) as client:
-        yield client, requests
-    assert len(requests) == len(answers)
 
 
 async def test_send_is_one_request_with_only_the_fields_that_are_set() -> None:
@@ -79,8 +33,8 @@ async def test_bad_duration_names_its_argument(seconds: Any) -> None:
 
 
 async def test_waiting_survives_a_frozen_node_and_an_election(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_commands, "WAIT_SECONDS", 0)
-    monkeypatch.setattr(_commands, "ATTEMPT_TIMEOUT", 2)
+    monkeypatch.setattr(_waiting, "WAIT_SECONDS", 0)
+    monkeypatch.setattr(_waiting, "ATTEMPT_TIMEOUT", 2)
     async with scripted(None, OPEN, problem(503, "no_leader"), OPEN, COMPLETED) as (client, requests):
         assert await client.commands.send("a", "work") == 7
     assert [request.line for request in requests] == ["POST wait=0s"] * 2 + ["GET wait=0s"] * 3
@@ -120,7 +74,7 @@ async def test_each_progress_is_reported_once() -> None:
 async def test_many_sends_need_few_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     # On a busy machine, attempts would time out, and open further connections.
     monkeypatch.setattr(_transport, "CONNECT_TIMEOUT", PATIENCE)
-    monkeypatch.setattr(_commands, "ATTEMPT_TIMEOUT", PATIENCE)
+    monkeypatch.setattr(_waiting, "ATTEMPT_TIMEOUT", PATIENCE)
     sends, keys, peers, all_created = 500, set(), set(), asyncio.Event()
 
     async def answer(request: web.Request) -> web.Response:
@@ -135,4 +89,48 @@ async def test_many_sends_need_few_connections(monkeypatch: pytest.MonkeyPatch) 
 
     async with serving(answer) as client:
         assert await asyncio.gather(*(client.commands.send("a", "work") for _ in range(sends))) == [7] * sends
-    assert len(peers) <= _commands.MAX_WAITING_REQUESTS + _transport.MAX_SHORT_REQUESTS
+    assert len(peers) <= _waiting.MAX_WAITING_REQUESTS + _transport.MAX_SHORT_REQUESTS
+
+
+def rollout(status: str, revision: int, **counts: int) -> dict[str, Any]:
+    zero = dict.fromkeys(("waiting", "unavailable", "running", "completed", "failed", "skipped"), 0)
+    counts = {"total": 2, **zero, **counts}
+    return {"name": "r", "status": status, "revision": revision, "expiresAt": "tomorrow", "counts": counts}
+
+
+async def test_rollout_is_one_request_with_only_the_fields_that_are_set() -> None:
+    running, completed = rollout("running", 1, running=2), rollout("completed", 2, completed=2)
+    async with scripted(running, completed) as (client, requests):
+        assert await client.rollouts.start("work", region="eu") == running
+        assert await client.rollouts.start("work", 0, labels={"a": "b"}, max_failures=0, wait=True) == completed
+    assert [request.line for request in requests] == ["POST", "POST wait=5s"]
+    assert requests[0].body == {"action": "work", "region": "eu"}
+    assert requests[1].body == {"action": "work", "payload": 0, "labels": {"a": "b"}, "maxFailures": 0}
+
+
+async def test_halted_rollout_raises_after_its_last_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_waiting, "WAIT_SECONDS", 0)
+    monkeypatch.setattr(_waiting, "ATTEMPT_TIMEOUT", 2)
+    halted, settled = rollout("halted", 2, running=1, failed=1), rollout("halted", 3, completed=1, failed=1)
+    async with scripted(None, halted, problem(503, "no_leader"), settled) as (client, requests):
+        with pytest.raises(errors.RolloutFailed, match="r is halted: of 2 agents, 1 completed, 1 failed") as failure:
+            await client.rollouts.start("work", region="eu", wait=True)
+    assert failure.value.record == settled
+    assert [request.line for request in requests] == ["POST wait=0s"] * 2 + ["GET wait=0s"] * 2
+    assert requests[0].key and requests[0].key == requests[1].key
+
+
+async def test_rollout_reports_counts_and_unavailable_agents(caplog: pytest.LogCaptureFixture) -> None:
+    stalled = [rollout("running", revision, completed=1, waiting=1, unavailable=1) for revision in (1, 2)]
+    seen: list[RolloutCounts] = []
+    async with scripted(*stalled, rollout("completed", 3, completed=2)) as (client, requests):
+        await client.rollouts.wait("r", on_progress=seen.append)
+    assert [counts["completed"] for counts in seen] == [1, 2]
+    assert [request.line for request in requests] == ["GET"] + [f"GET wait=5s&changedAfter={n}" for n in (1, 2)]
+    assert caplog.messages == ["rollout r waits until tomorrow for 1 agents that are offline or cordoned"]
+
+
+async def test_list_follows_its_cursor() -> None:
+    async with scripted({"agents": [1], "nextCursor": "n"}, {"agents": [2]}) as (client, requests):
+        assert len(await client.agents.list(labels={"a": "b", "c": "d"}, region="eu")) == 2
+    assert [request.line.partition("region")[2] for request in requests] == ["=eu", "=eu&cursor=n"]

@@ -1,9 +1,11 @@
-"""Client of Regent: leader election, agents of your own, and sessions with their programs, files, logs and ports."""
+"""Client of Regent: leader election, agents of your own, rollouts, and sessions with their programs and files."""
 
 from . import errors, records
 from ._agent import AsyncAgent
+from ._agents import AsyncAgents
 from ._blocking import (
     Agent,
+    Agents,
     Client,
     Command,
     Commands,
@@ -12,6 +14,7 @@ from ._blocking import (
     Job,
     Leadership,
     Process,
+    Rollouts,
     Secrets,
     Session,
     Sessions,
@@ -26,14 +29,17 @@ from ._jobs import AsyncJob
 from ._leadership import AsyncLeadership
 from ._ports import AsyncConnection
 from ._process import AsyncProcess, ExecResult, Output
+from ._rollouts import AsyncRollouts
 from ._secrets import AsyncSecrets
 from ._sessions import AsyncSession, AsyncSessions
 from .errors import ApiError, RegentError
 
 __all__ = [
     "Agent",
+    "Agents",
     "ApiError",
     "AsyncAgent",
+    "AsyncAgents",
     "AsyncClient",
     "AsyncCommand",
     "AsyncCommands",
@@ -42,6 +48,7 @@ __all__ = [
     "AsyncJob",
     "AsyncLeadership",
     "AsyncProcess",
+    "AsyncRollouts",
     "AsyncSecrets",
     "AsyncSession",
     "AsyncSessions",
@@ -58,6 +65,7 @@ __all__ = [
     "Output",
     "Process",
     "RegentError",
+    "Rollouts",
     "Secrets",
     "Session",
     "Sessions",

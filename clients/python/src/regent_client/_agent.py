@@ -10,10 +10,11 @@ Invariant: a term begins only while no handler runs.
 import asyncio
 import contextlib
 import inspect
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
 
 from . import _signals
+from ._description import Description
 from ._guard import MAX_TTL_MS
 from ._handlers import Handler
 from ._members import Members
@@ -40,6 +41,7 @@ class AsyncAgent:
         self._id = agent_id
         self._ttl_ms = round(ttl * 1000)
         self._runs = Runs()
+        self._description = Description()
         self._is_stopping = False
         self._is_running = False
         self._term: Term | None = None
@@ -56,6 +58,15 @@ class AsyncAgent:
             return handler
 
         return register
+
+    def describe(self, *, labels: Mapping[str, str] | None = None, metadata: Any = None) -> None:
+        """Replaces the agent's own labels, its metadata, or both. `{}` empties one. Any thread may call it.
+
+        Does not wait: the cluster stores the description of the leading replica within about a second. An operator's
+        label wins over the agent's own. `metadata` is up to 64 KiB of JSON, such as `{"version": "1.2"}`.
+        """
+        self._description.update(labels, metadata)
+        self._in_term(Term.advance)
 
     async def run(self) -> None:
         """Registers the agent if necessary, and executes commands whenever this replica leads, until `stop`.
@@ -74,7 +85,9 @@ class AsyncAgent:
                     log.warning("agent %s has no lease; waiting for the handler of command %s", self._id, run.key[0])
                     await self._runs.wait_until_idle()
                 # `stop` sets its flag and then reads the term, so one of the two sides notices the other.
-                self._term = Term(members, self._id, self._ttl_ms, self._runs, lambda: self._is_stopping)
+                self._term = Term(
+                    members, self._id, self._ttl_ms, self._runs, self._description, lambda: self._is_stopping
+                )
                 if self._is_stopping:
                     return
                 await self._term.run()
@@ -94,9 +107,13 @@ class AsyncAgent:
         Does not wait, and any thread may call it. A stopped agent stays stopped.
         """
         self._is_stopping = True
+        self._in_term(Term.begin_stop)
+
+    def _in_term(self, step: Callable[[Term], None]) -> None:
+        """Schedules a step of the current term, if there is one, on its event loop."""
         if term := self._term:
             with contextlib.suppress(RuntimeError):  # the event loop is closed
-                term.loop.call_soon_threadsafe(term.begin_stop)
+                term.loop.call_soon_threadsafe(step, term)
 
 
 def _require_coroutine_function(handler: Handler) -> None:

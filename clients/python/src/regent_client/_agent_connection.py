@@ -63,6 +63,8 @@ class AgentConnection:
         self._waiting: dict[RunKey, dict[str, Any]] = {}
         # Last run whose outcome was sent on this connection.
         self._reported: Run | None = None
+        # Last frame `describe` that was sent on this connection.
+        self._described: bytes | None = None
         self._is_release_sent = False
 
     async def run(self) -> NoReturn:
@@ -165,6 +167,7 @@ class AgentConnection:
         term = self._term
         if term.is_over() or self._awaits_welcome or term.token is None or self._is_release_sent:
             return
+        self._describe()
         self._report()
         while not term.runs.running:
             if term.is_stopping():
@@ -184,6 +187,13 @@ class AgentConnection:
         else:
             self._send(_frames.about(key_of(command), "ack"))
             runs.start(command, guard)
+
+    def _describe(self) -> None:
+        frame = self._term.description.frame
+        # The node accepts a description only from the leading connection.
+        if frame and frame is not self._described and self._term.guard.is_valid(boot_ms()):
+            self._described = frame
+            self._send(frame)
 
     def _report(self) -> None:
         run = self._term.last_run

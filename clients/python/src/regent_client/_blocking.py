@@ -18,6 +18,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
 from . import _signals
 from ._agent import AsyncAgent
+from ._agents import AsyncAgents
 from ._client import AsyncClient
 from ._commands import AsyncCommands
 from ._config import StrPath
@@ -28,6 +29,7 @@ from ._jobs import AsyncJob
 from ._leadership import AsyncLeadership
 from ._ports import AsyncConnection
 from ._process import AsyncProcess, Output
+from ._rollouts import AsyncRollouts
 from ._secrets import AsyncSecrets
 from ._sessions import AsyncSession, AsyncSessions
 from ._transport import close_all_pools
@@ -190,6 +192,7 @@ class Agent(_Wrapper[AsyncAgent]):
         with _signals.stopping_at(_signals.unhandled(), self.stop):
             _run(self._inner.run())
 
+    describe = _direct(AsyncAgent.describe)
     stop = _direct(AsyncAgent.stop)
 
 
@@ -210,13 +213,38 @@ def _in_thread(function: Callable[[], R]) -> Awaitable[R]:
     return asyncio.wrap_future(future)
 
 
+class Agents(_Wrapper[AsyncAgents]):
+    get = _call(AsyncAgents.get)
+    list = _call(AsyncAgents.list)
+    register = _call(AsyncAgents.register)
+    create_token = _call(AsyncAgents.create_token)
+    create_join_token = _call(AsyncAgents.create_join_token)
+    cordon = _call(AsyncAgents.cordon)
+    uncordon = _call(AsyncAgents.uncordon)
+    drain = _call(AsyncAgents.drain)
+    delete = _call(AsyncAgents.delete)
+
+
 class Commands(_Wrapper[AsyncCommands]):
     send = _call(AsyncCommands.send)
     create = _call(AsyncCommands.create)
     wait = _call(AsyncCommands.wait)
     get = _call(AsyncCommands.get)
+    list = _call(AsyncCommands.list)
     cancel = _call(AsyncCommands.cancel)
+    retry = _call(AsyncCommands.retry)
     delete = _call(AsyncCommands.delete)
+
+
+class Rollouts(_Wrapper[AsyncRollouts]):
+    start = _call(AsyncRollouts.start)
+    wait = _call(AsyncRollouts.wait)
+    get = _call(AsyncRollouts.get)
+    list = _call(AsyncRollouts.list)
+    agents = _call(AsyncRollouts.agents)
+    cancel = _call(AsyncRollouts.cancel)
+    retry = _call(AsyncRollouts.retry)
+    delete = _call(AsyncRollouts.delete)
 
 
 class Process(_Wrapper[AsyncProcess]):
@@ -357,6 +385,16 @@ class Secrets(_Wrapper[AsyncSecrets]):
     delete = _call(AsyncSecrets.delete)
 
 
+def _constructor(create: Callable[P, Awaitable[AsyncClient]]) -> Callable[P, "Client"]:
+    @functools.wraps(create)
+    def call(*args: P.args, **kwargs: P.kwargs) -> "Client":
+        client = Client.__new__(Client)
+        client._wrap(_run(create(*args, **kwargs)))
+        return client
+
+    return call
+
+
 class Client(_Wrapper[AsyncClient]):
     """Blocking counterpart of `AsyncClient`, with the same arguments. Threads can share it."""
 
@@ -371,13 +409,20 @@ class Client(_Wrapper[AsyncClient]):
         key_file: StrPath | None = None,
         timeout: float = 20,
     ) -> None:
-        self._inner = AsyncClient(
-            urls, token, context=context, ca_file=ca_file, cert_file=cert_file, key_file=key_file, timeout=timeout
+        self._wrap(
+            AsyncClient(
+                urls, token, context=context, ca_file=ca_file, cert_file=cert_file, key_file=key_file, timeout=timeout
+            )
         )
-        self.sessions = Sessions(self._inner.sessions)
-        self.homes = Homes(self._inner.homes)
-        self.secrets = Secrets(self._inner.secrets)
-        self.commands = Commands(self._inner.commands)
+
+    def _wrap(self, inner: AsyncClient) -> None:
+        self._inner = inner
+        self.sessions = Sessions(inner.sessions)
+        self.homes = Homes(inner.homes)
+        self.secrets = Secrets(inner.secrets)
+        self.agents = Agents(inner.agents)
+        self.commands = Commands(inner.commands)
+        self.rollouts = Rollouts(inner.rollouts)
 
     def __enter__(self) -> Self:
         return self
@@ -385,6 +430,7 @@ class Client(_Wrapper[AsyncClient]):
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    enroll = staticmethod(_constructor(AsyncClient.enroll))
     close = _call(AsyncClient.close)
     lead = _context(AsyncClient.lead, Leadership)
     agent = _converting(AsyncClient.agent, Agent)

@@ -2,21 +2,24 @@
 
 import os
 import socket
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Self
 from urllib.parse import quote
 
-from . import _config, _events, _leadership
+from . import _config, _enrolment, _events, _leadership
 from ._agent import AsyncAgent
+from ._agents import AsyncAgents
 from ._commands import AsyncCommands
 from ._config import StrPath
 from ._events import Event
 from ._homes import AsyncHomes
 from ._leadership import AsyncLeadership
+from ._rollouts import AsyncRollouts
 from ._secrets import AsyncSecrets
 from ._sessions import AsyncSessions
 from ._transport import Transport, route
+from ._waiting import Waiter
 
 
 class AsyncClient:
@@ -42,7 +45,34 @@ class AsyncClient:
         self.sessions = AsyncSessions(self._transport)
         self.homes = AsyncHomes(self._transport)
         self.secrets = AsyncSecrets(self._transport)
-        self.commands = AsyncCommands(self._transport)
+        self.agents = AsyncAgents(self._transport)
+        waiter = Waiter(self._transport)
+        self.commands = AsyncCommands(self._transport, waiter)
+        self.rollouts = AsyncRollouts(self._transport, waiter)
+
+    @classmethod
+    async def enroll(
+        cls,
+        agent_id: str,
+        join_token: str | None = None,
+        *,
+        data: StrPath,
+        urls: str | Sequence[str] | None = None,
+        ca_file: StrPath | None = None,
+        cert_file: StrPath | None = None,
+        key_file: StrPath | None = None,
+        timeout: float = 20,
+    ) -> Self:
+        """Returns a client with the token of an agent, which the folder `data` keeps.
+
+        The first call exchanges the join token for it. Later calls ignore the join token, and make no request. A token
+        that begins with `regent-join-` names the nodes and their CA, so it needs neither `urls` nor `ca_file`.
+        """
+        files = {"ca": ca_file, "cert": cert_file, "key": key_file}
+        login = await _enrolment.enroll(agent_id, join_token, data, urls, files, timeout)
+        return cls(
+            login.urls, login.token, ca_file=login.ca_file, cert_file=cert_file, key_file=key_file, timeout=timeout
+        )
 
     async def __aenter__(self) -> Self:
         return self
@@ -64,12 +94,17 @@ class AsyncClient:
         """
         return _leadership.lead(self._transport, name, holder or f"{socket.gethostname()}/{os.getpid()}", ttl, timeout)
 
-    def agent(self, agent_id: str, *, ttl: float = 5) -> AsyncAgent:
+    def agent(
+        self, agent_id: str, *, ttl: float = 5, labels: Mapping[str, str] | None = None, metadata: Any = None
+    ) -> AsyncAgent:
         """Returns an agent without handlers. The client needs the agent's token.
 
-        After a failure of the leading replica, commands wait for `ttl` seconds: 1 to 3600.
+        After a failure of the leading replica, commands wait for `ttl` seconds: 1 to 3600. `labels` and `metadata`
+        are those of the agent's `describe`.
         """
-        return AsyncAgent(self._transport, agent_id, ttl)
+        agent = AsyncAgent(self._transport, agent_id, ttl)
+        agent.describe(labels=labels, metadata=metadata)
+        return agent
 
     def events(self, *kinds: str, after: str | None = None) -> AbstractAsyncContextManager[AsyncIterator[Event]]:
         """Subscribes to events, such as `session` or `session.failed`: new ones, or those after an id or `oldest`."""

@@ -1,29 +1,13 @@
-"""Sends commands to agents, and waits for their results.
+"""Sends commands to agents, and waits for their results."""
 
-The node holds a request until the command ends, in slices, so that the client soon leaves a frozen node. If a node does
-not hold a request, the client reads the command after a pause instead.
-"""
-
-import asyncio
-import contextlib
-import math
-import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from . import errors
-from ._transport import ATTEMPT_TIMEOUT, Kind, Transport, backoff, new_key, now, route
-from .errors import ActionFailed, RegentError, ResultRemoved
+from ._fields import duration, without_none
+from ._transport import Transport, route
+from ._waiting import Waiter
+from .errors import ActionFailed, ResultRemoved
 from .records import CommandProgress, CommandRecord
-
-WAIT_SECONDS = 5
-# A node holds no more requests of one user.
-MAX_WAITING_REQUESTS = 128
-# Bounds of the pause after a request that the node has not held.
-INITIAL_PAUSE = 0.05
-MAX_PAUSE = 2.0
-# Pauses grow so that all callers together read about this often. More reads would slow the commands that they wait for.
-READS_PER_SECOND = 50
 
 OnProgress = Callable[[CommandProgress], object]
 
@@ -31,11 +15,9 @@ OnProgress = Callable[[CommandProgress], object]
 class AsyncCommands:
     """Commands with custom actions. Operators and the senders of an agent may send them."""
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, waiter: Waiter) -> None:
         self._transport = transport
-        self._waiting_requests = 0
-        # Event and loop of each caller that pauses, oldest first.
-        self._paused: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
+        self._waiter = waiter
 
     async def send(
         self,
@@ -90,6 +72,12 @@ class AsyncCommands:
     async def get(self, command_id: str) -> CommandRecord:
         return await self._request("GET", route("commands", command_id), waits=False)
 
+    async def list(
+        self, *, agent: str | None = None, status: str | None = None, rollout: str | None = None
+    ) -> Sequence[CommandRecord]:
+        """Returns the commands that the caller may read, oldest first."""
+        return await self._transport.all_pages("commands", agent=agent, status=status, rollout=rollout)
+
     async def cancel(self, command_id: str) -> CommandRecord:
         """Cancels a command that waits, or asks its handler to stop. Raises `WrongState` once it has ended.
 
@@ -98,83 +86,36 @@ class AsyncCommands:
         """
         return await self._request("POST", route("commands", command_id, "cancel"), waits=False)
 
+    async def retry(self, command_id: str) -> CommandRecord:
+        """Queues a failed, cancelled or expired command again. Raises `WrongState` for any other."""
+        return await self._request("POST", route("commands", command_id, "retry"), waits=False)
+
     async def delete(self, command_id: str) -> None:
         """Deletes a command with its payload and result. Raises `WrongState` unless it has ended."""
         await self._transport.call("DELETE", route("commands", command_id))
 
     async def _follow(self, record: CommandRecord, on_progress: OnProgress | None) -> Any:
         reported = None
-        was_answered_early = False
-        pauses = backoff(INITIAL_PAUSE, MAX_PAUSE)
-        while True:
+
+        def report(record: CommandRecord) -> None:
+            nonlocal reported
             if on_progress and (progress := record.get("progress")) and progress != reported:
                 reported = progress
                 on_progress(progress)
-            if record["completedAt"] is not None:
-                self._end_oldest_pause()
-                return _result(record)
-            if was_answered_early or self._waiting_requests >= MAX_WAITING_REQUESTS:
-                await self._pause(next(pauses))
 
-            command_id, asked_at = record["commandId"], now()
-            revision = record.get("revision") if on_progress else None
-            try:
-                record = await self._request("GET", route("commands", command_id), waits=True, changed_after=revision)
-            except RegentError as error:
-                error.add_note(f"command {command_id} was created, and may still run")
-                raise
-            has_news = record["completedAt"] is not None or (
-                revision is not None and record.get("revision", 0) > revision
-            )
-            was_answered_early = not has_news and now() - asked_at < WAIT_SECONDS
+        ended = await self._waiter.follow(
+            route("commands", record["commandId"]),
+            record,
+            has_ended=_has_ended,
+            on_record=report,
+            wants_changes=on_progress is not None,
+            note=f"command {record['commandId']} was created, and may still run",
+        )
+        return _result(ended)
 
-    async def _pause(self, seconds: float) -> None:
-        seconds += random.uniform(0, 2) * len(self._paused) / READS_PER_SECOND
-        ended = asyncio.Event()
-        self._paused[ended] = asyncio.get_running_loop()
-        try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
-                    await ended.wait()
-        finally:
-            self._paused.pop(ended, None)
-
-    def _end_oldest_pause(self) -> None:
-        """Lets the next caller take the place of one whose command has ended."""
-        if ended := next(iter(self._paused), None):
-            self._paused.pop(ended).call_soon_threadsafe(ended.set)
-
-    async def _request(
-        self, method: str, target: str, body: object = None, *, waits: bool, changed_after: int | None = None
-    ) -> CommandRecord:
-        """Returns a command. With `waits`, the node may first hold the request for one slice."""
-        transport = self._transport
-        key = new_key() if method == "POST" else None
-        timeout = min(ATTEMPT_TIMEOUT, transport.timeout)
-        query = f"?wait={WAIT_SECONDS}s" + ("" if changed_after is None else f"&changedAfter={changed_after}")
-
-        async def ask(node: int) -> CommandRecord:
-            record: CommandRecord = await transport.attempt(node, method, target, body, key, timeout)
-            return record
-
-        async def ask_and_wait(node: int) -> CommandRecord:
-            # The node holds too many requests, or knows no `wait`. If the cause is another one, `ask` raises it again.
-            with contextlib.suppress(errors.Busy, errors.InvalidRequest):
-                held: CommandRecord = await transport.attempt(
-                    node, method, target + query, body, key, timeout + WAIT_SECONDS
-                )
-                return held
-            return await ask(node)
-
-        kind: Kind = "read" if method == "GET" else "write"
-        if not waits or self._waiting_requests >= MAX_WAITING_REQUESTS:
-            async with await transport.short_requests():
-                return await transport.retry(ask, kind)
-        self._waiting_requests += 1
-        try:
-            return await transport.retry(ask_and_wait, kind, extra_time=WAIT_SECONDS)
-        finally:
-            self._waiting_requests -= 1
+    async def _request(self, method: str, target: str, body: object = None, *, waits: bool) -> CommandRecord:
+        record: CommandRecord = await self._waiter.request(method, target, body, waits=waits)
+        return record
 
 
 def _body(
@@ -185,23 +126,18 @@ def _body(
     timeout: float | None,
     max_attempts: int | None,
 ) -> dict[str, Any]:
-    fields = {
-        "action": action,
-        "payload": payload,
-        "sessionId": session,
-        "expiresIn": _duration("expires_in", expires_in),
-        "timeout": _duration("timeout", timeout),
-        "maxAttempts": max_attempts,
-    }
-    return {name: value for name, value in fields.items() if value is not None}
+    return without_none(
+        action=action,
+        payload=payload,
+        sessionId=session,
+        expiresIn=duration("expires_in", expires_in),
+        timeout=duration("timeout", timeout),
+        maxAttempts=max_attempts,
+    )
 
 
-def _duration(argument: str, seconds: float | None) -> str | None:
-    if seconds is None:
-        return None
-    if isinstance(seconds, str) or not 0 < seconds < math.inf:
-        raise ValueError(f"{argument} must be a positive number of seconds, not {seconds!r}")
-    return f"{round(seconds * 1000)}ms"
+def _has_ended(record: CommandRecord) -> bool:
+    return record["completedAt"] is not None
 
 
 def _result(record: CommandRecord) -> Any:

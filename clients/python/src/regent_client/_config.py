@@ -46,9 +46,9 @@ def resolve(
     stored = {} if nodes and token is not None and not context else _stored_context(context, nodes)
     if token is None and stored.get("urls"):
         token = (stored.get("login") or {}).get("token")
-    if token and token.lstrip().startswith(JOIN_TOKEN_PREFIX):
+    if token and JOIN_TOKEN_PREFIX in token:
         raise ConfigError(
-            "this is a join token, which only adds a machine with `regent join`: "
+            "this is a join token: exchange it with `Client.enroll`, or "
             "pass an API token from `regent token create`, or an agent's from `regent agent token`"
         )
     nodes = nodes or parse_urls(stored.get("urls") or DEFAULT_URL)
@@ -103,7 +103,7 @@ def _refuse_plain_text(nodes: list[str]) -> None:
 def _stored_context(name: str | None, urls: list[str]) -> dict[str, Any]:
     folders = (os.environ.get("XDG_CONFIG_HOME", ""), os.path.expanduser("~/.config"))
     folder = next(filter(os.path.isabs, folders), None)
-    stored = _read_private(Path(folder, "regent/contexts.json")) if folder else {}
+    stored = _read_contexts(Path(folder, "regent/contexts.json")) if folder else {}
     preferred = name or stored.get("current")
     matching: list[tuple[bool, bool, str, dict[str, Any]]] = [
         (candidate != preferred, not context.get("login"), candidate, context)
@@ -115,17 +115,21 @@ def _stored_context(name: str | None, urls: list[str]) -> dict[str, Any]:
     return min(matching)[-1] if matching else {}
 
 
-def _read_private(path: Path) -> dict[str, Any]:
+def _read_contexts(path: Path) -> dict[str, Any]:
     try:
-        with path.open("rb") as file:
-            info = os.fstat(file.fileno())
-            if sys.platform != "win32" and (info.st_mode & 0o077 or info.st_uid not in (0, os.geteuid())):
-                raise ConfigError(f"other users can read {path}: run chown and chmod 600 on it")
-            return dict(json.load(file))
+        return dict(json.loads(read_private(path)))
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except (OSError, ValueError, TypeError) as error:
         raise ConfigError(f"cannot read {path} ({error}): delete it and run `regent login`") from error
+
+
+def read_private(path: Path) -> bytes:
+    with path.open("rb") as file:
+        info = os.fstat(file.fileno())
+        if sys.platform != "win32" and (info.st_mode & 0o077 or info.st_uid not in (0, os.geteuid())):
+            raise ConfigError(f"other users can read {path}: run chown and chmod 600 on it")
+        return file.read()
 
 
 def _tls(ca: StrPath | None, cert: StrPath | None, key: StrPath | None) -> ssl.SSLContext:

@@ -15,11 +15,11 @@ MAX_RESULT_DEPTH = 100
 # Characters of an error that are sent. The cluster stores no more.
 MAX_ERROR_CHARS = 2_000
 
-_to_text = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode
+to_text = json.JSONEncoder(allow_nan=False, ensure_ascii=False, separators=(",", ":")).encode
 
 
 def encode(kind: str, payload: Mapping[str, Any]) -> bytes:
-    return _to_text({"type": kind, "payload": payload}).encode()
+    return to_text({"type": kind, "payload": payload}).encode()
 
 
 def about(key: RunKey, kind: str, **fields: object) -> bytes:
@@ -31,15 +31,15 @@ def complete(key: RunKey, result: object) -> bytes:
     """Returns the frame for a result. Raises if the result is no JSON."""
     too_deep = f"the result has more than {MAX_RESULT_DEPTH} levels of nesting"
     try:
-        text = _to_text(result).encode()
+        text = to_text(result).encode()
     except RecursionError:
         return _omitted(key, too_deep)
     if len(text) > MAX_RESULT_BYTES:
         return _omitted(key, f"the result has {len(text)} bytes of JSON; the maximum is {MAX_RESULT_BYTES}")
     # Few brackets mean few levels, and counting is much faster than a walk.
-    if text.count(b"[") + text.count(b"{") > MAX_RESULT_DEPTH and _is_deeper(result, MAX_RESULT_DEPTH):
+    if text.count(b"[") + text.count(b"{") > MAX_RESULT_DEPTH and is_deeper(result, MAX_RESULT_DEPTH):
         return _omitted(key, too_deep)
-    command_id = _to_text(key[0]).encode()
+    command_id = to_text(key[0]).encode()
     return b'{"type":"complete","payload":{"commandId":%b,"run":%d,"result":%b}}' % (command_id, key[1], text)
 
 
@@ -48,11 +48,11 @@ def _omitted(key: RunKey, reason: str) -> bytes:
     return about(key, "complete", omitted=reason, result={"omitted": reason})
 
 
-def _is_deeper(value: object, levels: int) -> bool:
+def is_deeper(value: object, levels: int) -> bool:
     if not isinstance(value, dict | list | tuple):
         return False
     elements = value.values() if isinstance(value, dict) else value
-    return levels == 0 or any(_is_deeper(element, levels - 1) for element in elements)
+    return levels == 0 or any(is_deeper(element, levels - 1) for element in elements)
 
 
 def failed(key: RunKey, error: str) -> bytes:

@@ -29,12 +29,7 @@ class AsyncHomes:
         return cast(HomeRecord, await self._transport.call("GET", route("homes", name, user=user)))
 
     async def list(self, *, user: str | None = None, agent: str | None = None) -> Sequence[HomeRecord]:
-        homes, cursor = [], None
-        while True:
-            page = await self._transport.call("GET", route("homes", user=user, agent=agent, cursor=cursor))
-            homes += page["homes"]
-            if not (cursor := page.get("nextCursor")):
-                return homes
+        return await self._transport.all_pages("homes", user=user, agent=agent)
 
     async def delete(self, name: str, *, user: str | None = None, now: bool = False) -> HomeRecord:
         """Moves a persistent or saved home to the trash for 7 days. Raises `HomeInUse` while it is used.

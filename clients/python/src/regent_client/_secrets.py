@@ -26,12 +26,7 @@ class AsyncSecrets:
         return cast(SecretRecord, await self._transport.call("PUT", target, {"value": value}))
 
     async def list(self, *, scope: Scope = "user") -> Sequence[SecretRecord]:
-        secrets, cursor = [], None
-        while True:
-            page = await self._transport.call("GET", route("secrets", scope=scope, cursor=cursor))
-            secrets += page["secrets"]
-            if not (cursor := page.get("nextCursor")):
-                return secrets
+        return await self._transport.all_pages("secrets", scope=scope)
 
     async def delete(self, name: str, *, scope: Scope = "user") -> None:
         """Deletes a secret. Sessions that refer to it keep running, but cannot start again without it."""

@@ -143,12 +143,8 @@ class AsyncSessions:
     async def list(
         self, *, user: str | None = None, state: str | None = None, tag: str | None = None
     ) -> Sequence["AsyncSession"]:
-        sessions, cursor = [], None
-        while True:
-            page = await self._transport.call("GET", route("sessions", user=user, state=state, tag=tag, cursor=cursor))
-            sessions += [AsyncSession(self._transport, record) for record in page["sessions"]]
-            if not (cursor := page.get("nextCursor")):
-                return sessions
+        records = await self._transport.all_pages("sessions", user=user, state=state, tag=tag)
+        return [AsyncSession(self._transport, record) for record in records]
 
 
 class AsyncSession:

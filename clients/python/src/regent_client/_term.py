@@ -14,6 +14,7 @@ from typing import NoReturn
 
 from . import errors
 from ._agent_connection import PING_TIMEOUT_PART, PROTOCOL, AgentConnection
+from ._description import Description
 from ._guard import Guard, boot_ms
 from ._handlers import Run
 from ._members import Members
@@ -28,11 +29,18 @@ PERMANENT_CODES = ("unauthenticated", "forbidden", "invalid_request")
 
 class Term:
     def __init__(
-        self, members: Members, agent_id: str, ttl_ms: int, runs: Runs, is_stopping: Callable[[], bool]
+        self,
+        members: Members,
+        agent_id: str,
+        ttl_ms: int,
+        runs: Runs,
+        description: Description,
+        is_stopping: Callable[[], bool],
     ) -> None:
         self.members = members
         self.agent_id = agent_id
         self.runs = runs
+        self.description = description
         self.is_stopping = is_stopping
         self.loop = asyncio.get_running_loop()
         self.lease = f"agent/{agent_id}"
@@ -50,7 +58,7 @@ class Term:
 
     async def run(self) -> None:
         """Returns when the term has ended. Its last handler may still run."""
-        self.runs.on_change = self._advance
+        self.runs.on_change = self.advance
         connecting = asyncio.create_task(self._connect_to_each_node())
         try:
             await asyncio.wait([connecting, self._ended], return_when=asyncio.FIRST_COMPLETED)
@@ -72,7 +80,7 @@ class Term:
             self._end()
         elif not self.is_over() and (run := self.runs.running):
             log.warning("agent %s stops after the handler of command %s has returned", self.agent_id, run.key[0])
-        self._advance()
+        self.advance()
 
     def is_over(self) -> bool:
         """Ends the term if its guard has lapsed, and returns whether the term has ended."""
@@ -101,7 +109,7 @@ class Term:
         if run := self.runs.running:
             run.interrupted.set()
 
-    def _advance(self) -> None:
+    def advance(self) -> None:
         run = self.last_run
         if run and run.outcome is None and not self.runs.running:
             # Only the end of the lease makes the cluster hand the command out again.

@@ -64,6 +64,12 @@ class Transport:
         self._options = self._options_of(self.urls)
         self._pools: dict[asyncio.AbstractEventLoop, tuple[_Pool, AsyncGenerator[_Pool, None]]] = {}
 
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
     def _options_of(self, urls: list[str]) -> list[dict[str, Any]]:
         return [{"ssl": self._tls or True, "proxy": _proxy(url)} for url in urls]
 
@@ -90,6 +96,15 @@ class Transport:
             lambda node: self.attempt(node, method, target, body, key, min(ATTEMPT_TIMEOUT, self.timeout)),
             "once" if once else "read" if method == "GET" else "write",
         )
+
+    async def all_pages(self, *segments: str, **query: object) -> list[Any]:
+        """Returns the records of a list. A page has them under the last segment of its path."""
+        records, cursor = [], None
+        while True:
+            page = await self.call("GET", route(*segments, **query, cursor=cursor))
+            records += page[segments[-1]]
+            if not (cursor := page.get("nextCursor")):
+                return records
 
     async def retry(self, attempt: Callable[[int], Awaitable[T]], kind: Kind, *, extra_time: float = 0) -> T:
         """Asks one node after the other until one succeeds, the error is permanent, or the timeout is over."""

@@ -4,7 +4,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from .records import CommandRecord
+from .records import CommandRecord, RolloutRecord
 
 
 class RegentError(Exception):
@@ -12,7 +12,7 @@ class RegentError(Exception):
 
 
 class ConfigError(RegentError):
-    """A URL, a TLS file or the stored login is unusable."""
+    """A URL, a TLS file, the stored login, a join token or the data folder of an agent is unusable."""
 
 
 class Unreachable(RegentError):
@@ -69,6 +69,21 @@ class ResultRemoved(RegentError):
         return f"command {self.record['commandId']} has completed, but {why}"
 
 
+class RolloutFailed(RegentError):
+    """A rollout has halted, has failed or was cancelled. `rollouts.agents` has the error of each agent."""
+
+    def __init__(self, record: RolloutRecord) -> None:
+        super().__init__(record)
+        self.record = record
+
+    def __str__(self) -> str:
+        counts = self.record["counts"]
+        return (
+            f"rollout {self.record['name']} is {self.record['status']}: of {counts['total']} agents, "
+            f"{counts['completed']} completed, {counts['failed']} failed, and {counts['waiting']} had no turn"
+        )
+
+
 class ApiError(RegentError):
     """The cluster rejected a request. `problem` is its whole answer (RFC 9457)."""
 
@@ -111,7 +126,7 @@ class Conflict(ApiError):
 
 
 class WrongState(Conflict):
-    """The state of the session does not allow the request."""
+    """The state of the session, command or rollout does not allow the request."""
 
 
 class SessionExists(Conflict):

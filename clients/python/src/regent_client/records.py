@@ -1,4 +1,4 @@
-"""Types of the JSON of sessions, homes, secrets and commands, for editors and type checkers.
+"""Types of the JSON of sessions, homes, secrets, agents, commands and rollouts, for editors and type checkers.
 
 The OpenAPI document explains the fields. Times are RFC 3339. A newer cluster can send further fields and states.
 """
@@ -167,6 +167,95 @@ class CommandRecord(TypedDict):
     progress: NotRequired[CommandProgress | None]
     stopRequested: NotRequired[StopRequest | None]
     runs: NotRequired[list[CommandRun]]
+    rollout: NotRequired[str | None]
+
+
+class RolloutCounts(TypedDict):
+    total: int
+    waiting: int
+    # The part of `waiting` that is offline or cordoned.
+    unavailable: int
+    running: int
+    completed: int
+    failed: int
+    skipped: int
+
+
+class RolloutRecord(TypedDict):
+    name: str
+    sender: str | None
+    action: str
+    # Absent in lists.
+    payload: NotRequired[Any]
+    labels: dict[str, str]
+    region: str | None
+    maxParallel: int | None
+    maxFailures: int | None
+    timeout: str | None
+    maxAttempts: int | None
+    status: str
+    counts: RolloutCounts
+    createdAt: str
+    expiresAt: str
+    completedAt: str | None
+    revision: int
+
+
+class RolloutAgent(TypedDict):
+    agentId: str
+    status: str
+    reason: str | None
+    commandId: str | None
+    result: Any
+    error: str | None
+
+
+class Senders(TypedDict):
+    users: list[str]
+    groups: list[str]
+
+
+class CommandQueue(TypedDict):
+    waiting: int
+    running: str | None
+
+
+class AgentReplica(TypedDict):
+    name: str
+    node: int
+    leader: bool
+    tokenId: str
+    address: str
+
+
+class DrainStatus(TypedDict):
+    complete: bool
+    homes: int
+    unsavedHomes: int
+    details: list[str]
+
+
+class AgentRecord(TypedDict):
+    agentId: str
+    platform: str
+    region: str
+    labels: dict[str, str]
+    metadata: Any
+    status: str
+    scheduling: str
+    problem: NotRequired[str]
+    isolation: str | None
+    capacity: dict[str, Any]
+    allocated: dict[str, Any]
+    activeSessions: int
+    queue: NotRequired[CommandQueue]
+    drain: NotRequired[DrainStatus]
+    senders: Senders
+    node: int | None
+    token: int | None
+    lastHeartbeat: str | None
+    connectedAt: str | None
+    replicas: list[AgentReplica]
 
 
 class SecretRecord(TypedDict):

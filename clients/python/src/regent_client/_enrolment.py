@@ -1,0 +1,134 @@
+"""Exchanges a join token for the token of an agent, and keeps that in a data folder.
+
+Invariants: the secret of a long join token goes only to a server with the CA that it names. The agent's token is the
+last file to be stored, so a folder that has it is complete.
+"""
+
+import contextlib
+import os
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from . import _config, _join_token
+from ._config import JOIN_TOKEN_PREFIX, Config, StrPath, parse_urls
+from ._transport import Transport, route
+from .errors import ApiError, ConfigError, OutcomeUnknown, Unauthenticated
+
+TOKEN_FILE = "token"
+# These two exist only after a long join token.
+URLS_FILE = "urls"
+CA_FILE = "ca.pem"
+
+Urls = str | Sequence[str] | None
+# The keys are `ca`, `cert` and `key`.
+TlsFiles = Mapping[str, StrPath | None]
+
+
+@dataclass(frozen=True)
+class Login:
+    """Arguments for a client."""
+
+    urls: Urls
+    token: str = field(repr=False)
+    ca_file: StrPath | None
+
+
+async def enroll(
+    agent_id: str, join_token: str | None, data: StrPath, urls: Urls, files: TlsFiles, timeout: float
+) -> Login:
+    folder = Path(data).absolute()
+    try:
+        if not (folder / TOKEN_FILE).exists():
+            join = await _prepare(folder, join_token, urls, files["ca"])
+            config = _config.resolve(join.urls, join.token, None, **{**files, "ca": join.ca_file})
+            await _exchange(agent_id, folder, config, timeout)
+        return _with_stored_cluster(folder, Login(urls, _stored_token(folder), files["ca"]))
+    except OSError as error:
+        raise ConfigError(f"cannot use the data folder {folder}: {error}") from error
+
+
+async def _prepare(folder: Path, join_token: str | None, urls: Urls, ca_file: StrPath | None) -> Login:
+    """Stores the cluster that a join token names, and returns the login for the exchange."""
+    # Terminals and mail programs break long lines, and editors add a byte order mark.
+    word = "".join((join_token or "").removeprefix("\ufeff").split())
+    if not word:
+        raise ConfigError(
+            f"{folder} has no token of the agent yet: pass a join token from `regent token create --join`"
+        )
+    if not word.isascii() or not word.isprintable():
+        raise ConfigError("the join token has characters that no token has: read its file as UTF-8, or copy it again")
+    folder.mkdir(0o700, parents=True, exist_ok=True)
+    if JOIN_TOKEN_PREFIX not in word:
+        (folder / URLS_FILE).unlink(missing_ok=True)
+        return Login(urls, word, ca_file)
+
+    token = _join_token.parse(word)
+    nodes = parse_urls(urls or token.urls)
+    _store(folder / CA_FILE, await _join_token.find_ca(token, nodes))
+    _store(folder / URLS_FILE, ",".join(token.urls))
+    return Login(nodes, token.secret, folder / CA_FILE)
+
+
+async def _exchange(agent_id: str, folder: Path, config: Config, timeout: float) -> None:
+    # A full or read-only disk must not use up the join token.
+    with _staged(folder, "probe"):
+        pass
+    try:
+        async with Transport(config, timeout) as transport:
+            created = await transport.call("POST", route("agents", agent_id, "token"), once=True)
+            _store(folder / TOKEN_FILE, created["token"])
+    except ApiError as error:
+        # Another replica with this folder has used the join token.
+        if (folder / TOKEN_FILE).exists():
+            return
+        remedy = f"create a new one with `regent token create --join agent:{agent_id}`"
+        if isinstance(error, Unauthenticated):
+            raise ConfigError(f"the join token has expired, is used up, or is for another cluster: {remedy}") from error
+        if isinstance(error, OutcomeUnknown):
+            error.add_note(f"the join token may be used up: try again, and if it is rejected, {remedy}")
+        raise
+
+
+def _with_stored_cluster(folder: Path, login: Login) -> Login:
+    """Completes the arguments of the caller with the nodes and the CA of a long join token."""
+    if not (folder / URLS_FILE).exists():
+        return login
+    urls = login.urls or (folder / URLS_FILE).read_text()
+    return replace(login, urls=urls, ca_file=folder / CA_FILE)
+
+
+def _stored_token(folder: Path) -> str:
+    if token := _config.read_private(folder / TOKEN_FILE).decode(errors="replace").strip():
+        return token
+    raise ConfigError(f"{folder / TOKEN_FILE} is empty: delete it, and pass a new join token")
+
+
+def _store(file: Path, text: str) -> None:
+    """Replaces a file atomically and durably."""
+    with _staged(file.parent, text.strip() + "\n") as staged:
+        staged.replace(file)
+    # The folder itself may be new.
+    for folder in (file.parent, file.parent.parent):
+        # Windows opens no folder, and the parent may belong to another user.
+        with contextlib.suppress(PermissionError):
+            descriptor = os.open(folder, os.O_RDONLY)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
+
+
+@contextlib.contextmanager
+def _staged(folder: Path, text: str) -> Iterator[Path]:
+    """Yields a synced temporary file with mode 600."""
+    descriptor, name = tempfile.mkstemp(dir=folder, prefix=".staged-")
+    try:
+        with open(descriptor, "wb") as file:
+            file.write(text.encode())
+            file.flush()
+            os.fsync(descriptor)
+        yield Path(name)
+    finally:
+        Path(name).unlink(missing_ok=True)
