@@ -59,7 +59,7 @@ def test_long_token_needs_no_settings_and_is_used_once(node: Node, tmp_path: Pat
     as_saved = f"\ufeff{token[:80]}\r\n  {token[80:]}\r\n"
     assert_is_agent(Client.enroll("long-1", as_saved, data=data), "long-1")
     modes = {file.name: stat.S_IMODE(file.stat().st_mode) for file in (data, *data.iterdir())}
-    assert modes == {"data": 0o700, "token": 0o600, "ca.pem": 0o600, "urls": 0o600}
+    assert modes == {"data": 0o700, "token": 0o600, "cluster-ca.pem": 0o600, "cluster-urls": 0o600}
 
     assert_is_agent(Client.enroll("long-1", token, data=data), "long-1")
     assert_is_agent(Client.enroll("long-1", data=data), "long-1")

@@ -8,7 +8,7 @@ import contextlib
 import os
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from . import _config, _join_token
@@ -17,9 +17,9 @@ from ._transport import Transport, route
 from .errors import ApiError, ConfigError, OutcomeUnknown, Unauthenticated
 
 TOKEN_FILE = "token"
-# These two exist only after a long join token.
-URLS_FILE = "urls"
-CA_FILE = "ca.pem"
+# These two exist only after a long join token. The Rust client has the same files.
+URLS_FILE = "cluster-urls"
+CA_FILE = "cluster-ca.pem"
 
 Urls = str | Sequence[str] | None
 # The keys are `ca`, `cert` and `key`.
@@ -61,13 +61,14 @@ async def _prepare(folder: Path, join_token: str | None, urls: Urls, ca_file: St
         raise ConfigError("the join token has characters that no token has: read its file as UTF-8, or copy it again")
     folder.mkdir(0o700, parents=True, exist_ok=True)
     if JOIN_TOKEN_PREFIX not in word:
+        # An attempt with a long token may have left it.
         (folder / URLS_FILE).unlink(missing_ok=True)
         return Login(urls, word, ca_file)
 
     token = _join_token.parse(word)
     nodes = parse_urls(urls or token.urls)
     _store(folder / CA_FILE, await _join_token.find_ca(token, nodes))
-    _store(folder / URLS_FILE, ",".join(token.urls))
+    _store(folder / URLS_FILE, "\n".join(token.urls))
     return Login(nodes, token.secret, folder / CA_FILE)
 
 
@@ -95,8 +96,8 @@ def _with_stored_cluster(folder: Path, login: Login) -> Login:
     """Completes the arguments of the caller with the nodes and the CA of a long join token."""
     if not (folder / URLS_FILE).exists():
         return login
-    urls = login.urls or (folder / URLS_FILE).read_text()
-    return replace(login, urls=urls, ca_file=folder / CA_FILE)
+    urls = login.urls or (folder / URLS_FILE).read_text().split()
+    return Login(urls, login.token, login.ca_file or folder / CA_FILE)
 
 
 def _stored_token(folder: Path) -> str:

@@ -183,10 +183,10 @@ class RolloutCounts(TypedDict):
 
 class RolloutRecord(TypedDict):
     name: str
-    sender: str | None
+    sender: str
     action: str
-    # Absent in lists.
-    payload: NotRequired[Any]
+    # `None` in lists.
+    payload: Any
     labels: dict[str, str]
     region: str | None
     maxParallel: int | None
@@ -194,6 +194,7 @@ class RolloutRecord(TypedDict):
     timeout: str | None
     maxAttempts: int | None
     status: str
+    reason: str | None
     counts: RolloutCounts
     createdAt: str
     expiresAt: str
@@ -207,6 +208,7 @@ class RolloutAgent(TypedDict):
     reason: str | None
     commandId: str | None
     result: Any
+    trimmed: bool
     error: str | None
 
 
