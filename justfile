@@ -84,6 +84,12 @@ bench-nomad *ARGS:
     cargo build --release --locked
     nomad=$(benches/install.sh nomad) && benches/nomad.py --regent target/release/regent --nomad "$nomad/nomad" {{ARGS}}
 
+# Measure one command to 1,000 and to 10,000 agents, and compare `agent serve` with the minions of Salt; needs root.
+bench-fleet *ARGS:
+    cargo build --release --locked
+    tests/support/install.sh salt
+    target/tools/salt/venv/bin/python -B benches/fleet.py --regent target/release/regent {{ARGS}}
+
 # Draw the chart of the README from the last results of bench-etcd, bench-cloud, bench-nats and bench-nomad.
 bench-chart:
     benches/chart.py --etcd benches/load/target/report/bench.json benches/load/target/report/cloud-*/bench.json \

@@ -26,17 +26,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from dev_cluster import TIMEOUT, DevCluster, until
+from processes import NAMESPACES, megabytes
 
 PORT = 9000  # The network namespace is new, so all ports are free.
 PROGRAM = ["/bin/busybox", "nc", "127.0.0.1", str(PORT), "-e", "/bin/busybox", "sh", "-c", "echo $$; read line"]
 CLIENTS = 8
 SETTLE_TIME = 5  # Seconds without load before memory is read.
-# The shell is the init process of the namespace. All other processes end with it.
-NAMESPACES = [
-    *"unshare --net --pid --mount-proc --kill-child bash -ec".split(),
-    'ip link set lo up; "$@"; exit',
-    "init",
-]
 
 
 class Regent:
@@ -153,14 +148,6 @@ def start_each(system, prefix, count):
     with ThreadPoolExecutor(CLIENTS) as clients:
         list(clients.map(system.start, names))
     return names
-
-
-def megabytes(pid, field):
-    with contextlib.suppress(OSError):  # The process has ended.
-        for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines():
-            if line.startswith(f"{field}:"):
-                return int(line.split()[1]) * 1024 / 1e6
-    return 0
 
 
 class Bench:

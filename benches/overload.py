@@ -79,12 +79,13 @@ class Connection:
             if first & 0xF == TEXT:
                 return json.loads(content)
 
-    async def upgrade(self, agent: str) -> None:
+    async def upgrade(self, agent: str, replica: str = "") -> None:
+        query = f"agent_id={agent}&protocol=3" + (f"&replica={replica}" if replica else "")
         headers = (
             f"X-Agent-API-Key: {self.token}\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
             "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n"
         )
-        status, _ = await self.request(f"GET /api/v1/agents/connect?agent_id={agent}&protocol=3", headers)
+        status, _ = await self.request(f"GET /api/v1/agents/connect?{query}", headers)
         if status != 101:
             raise ConnectionError(f"the node answered {status}")
 

@@ -175,6 +175,10 @@ install_tools() {
 
     # Benchmarks.
     nats_py) manifest=clients/python/pyproject.toml from_pip --editable clients/python 'nats-py==2.16.*' ;;
+    salt)
+      from_apt iproute2 util-linux
+      from_pip 'salt==3008.*'
+      ;;
     *) die "unknown name $1; tests/suites/run.sh --list prints the suites" ;;
   esac
 }
