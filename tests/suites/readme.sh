@@ -61,6 +61,11 @@ kill "$first"
 await prints 0 waiting
 kill $! && { wait $! || true; }
 
+step 'install -D'
+step 'agent register'
+step 'agent serve'
+[ "$(step 'command send' | grep -cE '^web-[123] +completed ')" = 3 ]
+
 prints '"name":"web"' step curl
 diff <(sed -n 's/ *# .*//; s/^    //p' <<< "$tour" | grep -vE '^(alias|kill) ' | sort -u) <(sort -u used)
 kill "$dev" && wait "$dev"

@@ -108,6 +108,13 @@ suite_machines() {
   /usr/bin/python3 -Bu tests/suites/machines/run.py "${REGENT_TEST_BINARY:-target/debug/regent}" "${cases[@]}"
 }
 
+suite_fleet() {
+  [ -n "${REGENT_TEST_BINARY-}" ] || build
+  local cases
+  read -ra cases <<< "${REGENT_TEST_CASES-}"
+  /usr/bin/python3 -Bu tests/suites/fleet/run.py "${REGENT_TEST_BINARY:-target/debug/regent}" "${cases[@]}"
+}
+
 suite_space() {
   [ -n "${REGENT_TEST_BINARY-}" ] || build
   use_tools saves

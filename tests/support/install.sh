@@ -67,6 +67,10 @@ install_tools() {
       ;;
     failover) from_apt bubblewrap busybox-static docker.io e2fsprogs iproute2 iptables python3 slirp4netns ;;
     faults) from_apt iproute2 iptables libfaketime strace ;;
+    fleet)
+      install_tools machines
+      from_apt curl
+      ;;
     go)
       from_apt gcc libc6-dev
       # Debian's Go is too old. The race detector needs the C compiler.
