@@ -242,6 +242,8 @@ class AgentRecord(TypedDict):
     platform: str
     region: str
     labels: dict[str, str]
+    # The part of `labels` that the agent has given itself.
+    ownLabels: NotRequired[dict[str, str]]
     metadata: Any
     status: str
     scheduling: str
