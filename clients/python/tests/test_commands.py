@@ -113,7 +113,7 @@ async def test_halted_rollout_raises_after_its_last_command(monkeypatch: pytest.
     monkeypatch.setattr(_waiting, "ATTEMPT_TIMEOUT", 2)
     halted, settled = rollout("halted", 2, running=1, failed=1), rollout("halted", 3, completed=1, failed=1)
     async with scripted(None, halted, problem(503, "no_leader"), settled) as (client, requests):
-        with pytest.raises(errors.RolloutFailed, match="r is halted: of 2 agents, 1 completed, 1 failed") as failure:
+        with pytest.raises(errors.RolloutFailed, match="r has halted: of 2 agents, 1 completed, 1 failed") as failure:
             await client.rollouts.start("work", region="eu", wait=True)
     assert failure.value.record == settled
     assert [request.line for request in requests] == ["POST wait=0s"] * 2 + ["GET wait=0s"] * 2

@@ -54,7 +54,7 @@ async def test_sender_retries_a_halted_rollout(cluster: Cluster, client: Client,
     assert ids(await sender.agents.list(labels=labels)) == names
 
     async with serving(*agents):
-        with pytest.raises(errors.RolloutFailed, match="v2 is halted: of 3 agents, 0 completed, 1 failed, and 2 had"):
+        with pytest.raises(errors.RolloutFailed, match="v2 has halted: of 3 agents, 0 completed, 1 failed, and 2 had"):
             await sender.rollouts.start("deploy", 2, labels=labels, name="v2", max_parallel=1, wait=True)
         [failed] = await sender.rollouts.agents("v2", status="failed")
         assert "no such version" in str(failed["error"])
@@ -80,13 +80,13 @@ def test_rollout_to_an_offline_agent_waits_until_it_is_cancelled(client: Client)
         client.rollouts.start("deploy", region="mars")
     started = client.rollouts.start("deploy", {"version": 2}, region="moon", max_parallel=1)
     name = started["name"]
-    assert (started["status"], started["counts"]["unavailable"]) == ("running", 1)
-    assert client.rollouts.get(name)["payload"] == {"version": 2}
+    read = client.rollouts.get(name)
+    assert (started["status"], read["counts"]["unavailable"], read["payload"]) == ("running", 1, {"version": 2})
     assert [(row["status"], row["reason"]) for row in client.rollouts.agents(name)] == [("waiting", "offline")]
     with pytest.raises(errors.WrongState):
         client.rollouts.delete(name)
     assert client.rollouts.cancel(name)["status"] == "cancelled"
-    with pytest.raises(errors.RolloutFailed, match="is cancelled"):
+    with pytest.raises(errors.RolloutFailed, match="was cancelled"):
         client.rollouts.wait(name)
     client.rollouts.delete(name)
     with pytest.raises(errors.NotFound, match="rollout_not_found"):

@@ -77,9 +77,10 @@ class RolloutFailed(RegentError):
         self.record = record
 
     def __str__(self) -> str:
-        counts = self.record["counts"]
+        status, counts = self.record["status"], self.record["counts"]
+        outcome = "was cancelled" if status == "cancelled" else f"has {status}"
         return (
-            f"rollout {self.record['name']} is {self.record['status']}: of {counts['total']} agents, "
+            f"rollout {self.record['name']} {outcome}: of {counts['total']} agents, "
             f"{counts['completed']} completed, {counts['failed']} failed, and {counts['waiting']} had no turn"
         )
 
