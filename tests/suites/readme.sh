@@ -63,8 +63,9 @@ kill $! && { wait $! || true; }
 
 step 'install -D'
 step 'agent register'
-step 'agent serve'
+step 'agent serve' 2> agents.log
 [ "$(step 'command send' | grep -cE '^web-[123] +completed ')" = 3 ]
+jobs -rp | grep -vx "$dev" | xargs kill
 
 prints '"name":"web"' step curl
 diff <(sed -n 's/ *# .*//; s/^    //p' <<< "$tour" | grep -vE '^(alias|kill) ' | sort -u) <(sort -u used)

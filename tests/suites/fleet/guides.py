@@ -33,7 +33,7 @@ def guide_leads_from_empty_machines_to_a_rollout(network):
     assert re.findall(r"web-\d", ci.run(log_in)) == ["web-1", "web-2"]
 
     machines[0].run("mkdir -p releases/2")
-    ci.fails(f"{log_in}\n{send}", "halted", "there is no release 2")
+    ci.fails(f"{log_in}\n{send}", "1 of 2 agents failed", "there is no release 2")
     assert "there is no release 2" in ci.run(f"{log_in}\n{inspect}")
     machines[1].run("mkdir -p releases/2")
     ci.run(f"{log_in}\n{retry}")
