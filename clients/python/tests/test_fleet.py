@@ -80,8 +80,8 @@ def test_rollout_to_an_offline_agent_waits_until_it_is_cancelled(client: Client)
         client.rollouts.start("deploy", region="mars")
     started = client.rollouts.start("deploy", {"version": 2}, region="moon", max_parallel=1)
     name = started["name"]
-    read = client.rollouts.get(name)
-    assert (started["status"], read["counts"]["unavailable"], read["payload"]) == ("running", 1, {"version": 2})
+    assert (started["status"], started["counts"]["unavailable"]) == ("running", 1)
+    assert client.rollouts.get(name)["payload"] == {"version": 2}
     assert [(row["status"], row["reason"]) for row in client.rollouts.agents(name)] == [("waiting", "offline")]
     with pytest.raises(errors.WrongState):
         client.rollouts.delete(name)

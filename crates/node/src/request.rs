@@ -31,8 +31,9 @@ use crate::api::{Api, body, idempotency, response};
 use crate::auth::caller::AuthenticatedCaller;
 use crate::replica::{Proposed, View};
 
-/// Time that a stale read with `min_index` waits for this node to catch up. It then reads from the cluster.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that a request waits for this node to catch up. A stale read with `min_index` then reads from the cluster.
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// An authenticated read.
 pub struct ReadRequest {
     pub api: Api,

@@ -14,7 +14,7 @@ use regent_node::api::query::{Name, NoQuery, Query};
 use regent_node::api::{response, validate};
 use regent_node::ids;
 use regent_node::record_watch::{RecordWatch, Watched};
-use regent_node::request::{Committed, ReadRequest, ReadView, WriteRequest};
+use regent_node::request::{CATCH_UP_TIMEOUT, Committed, ReadRequest, ReadView, WriteRequest};
 use regent_state::operation::StartRollout;
 use regent_state::record::{self, AgentSelector, ExecutionLimits, RecipientState, RolloutPlan};
 use regent_state::{Operation, Permission, State};
@@ -23,6 +23,7 @@ use regent_types::duration::HumanDuration;
 use regent_types::json_text::JsonText;
 use regent_types::rollout::{self as api, RolloutAgentStatus, RolloutStatus};
 use regent_types::{AgentId, RolloutName, Time};
+use tokio::time::Instant;
 
 use crate::commands::{self, GetQuery, SendQuery};
 use crate::wait::Wait;
@@ -109,7 +110,7 @@ pub(super) async fn start(
             &body,
         ));
     }
-    reply(done.status(), &request, &done)
+    reply(done.status(), &request, &done).await
 }
 
 fn plan(body: api::CreateRollout, payload: &str) -> Result<RolloutPlan> {
@@ -220,7 +221,7 @@ pub(super) async fn cancel(
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(Operation::CancelRollout(name)).await?;
-    reply(StatusCode::OK, &request, &done)
+    reply(StatusCode::OK, &request, &done).await
 }
 
 /// Retry a rollout
@@ -237,7 +238,7 @@ pub(super) async fn retry(
     request: WriteRequest,
 ) -> Result<Response> {
     let done = request.propose(Operation::RetryRollout(name)).await?;
-    reply(StatusCode::OK, &request, &done)
+    reply(StatusCode::OK, &request, &done).await
 }
 
 /// Delete a rollout
@@ -256,10 +257,15 @@ pub(super) async fn delete(
     Ok(response::no_content(done.revision))
 }
 
-fn reply(status: StatusCode, request: &WriteRequest, done: &Committed) -> Result<Response> {
+/// Returns the response to a write. The availability of agents is in the state, so this node first catches up with the write.
+async fn reply(status: StatusCode, request: &WriteRequest, done: &Committed) -> Result<Response> {
     let record = done.record::<record::Rollout>()?;
-    let latest = request.api.node().view();
-    let body = current_view(record, &latest.state);
+    let node = request.api.node();
+    // The write has succeeded, so a node that lags must not answer with an error.
+    let _ = node
+        .wait_for(done.revision, Instant::now() + CATCH_UP_TIMEOUT)
+        .await;
+    let body = current_view(record, &node.view().state);
     Ok(response::record(status, done.revision, record.changed, &body))
 }
 

@@ -130,8 +130,15 @@ pub(super) async fn wait(
 
 pub(super) fn summary(rollout: &Rollout) -> String {
     let detail = rollout.reason.clone().unwrap_or_else(|| counted(rollout.counts));
+    let verb = match rollout.status {
+        RolloutStatus::Completed | RolloutStatus::Failed => "has",
+        RolloutStatus::Running
+        | RolloutStatus::Halted
+        | RolloutStatus::Cancelled
+        | RolloutStatus::Unknown => "is",
+    };
     format!(
-        "rollout {} is {}: {detail}",
+        "rollout {} {verb} {}: {detail}",
         rollout.name,
         rollout.status.as_str()
     )

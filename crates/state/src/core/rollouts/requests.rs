@@ -250,7 +250,7 @@ fn current(txn: &Txn<'_>, name: &RolloutName) -> Applied {
 fn refusal(rollout: &Rollout, what: &str) -> Rejection {
     let status = rollout.state.status().as_str();
     Rejection::WrongState(format!(
-        "rollout {} is {status} and cannot be {what}",
+        "rollout {} has the status {status}, and cannot be {what}",
         rollout.name
     ))
 }
