@@ -67,6 +67,10 @@ install_tools() {
       ;;
     failover) from_apt bubblewrap busybox-static docker.io e2fsprogs iproute2 iptables python3 slirp4netns ;;
     faults) from_apt iproute2 iptables libfaketime strace ;;
+    fleet)
+      install_tools machines
+      from_apt curl
+      ;;
     go)
       from_apt gcc libc6-dev
       # Debian's Go is too old. The race detector needs the C compiler.
@@ -175,6 +179,10 @@ install_tools() {
 
     # Benchmarks.
     nats_py) manifest=clients/python/pyproject.toml from_pip --editable clients/python 'nats-py==2.16.*' ;;
+    salt)
+      from_apt iproute2 util-linux
+      from_pip 'salt==3008.*'
+      ;;
     *) die "unknown name $1; tests/suites/run.sh --list prints the suites" ;;
   esac
 }
