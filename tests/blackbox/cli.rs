@@ -327,7 +327,7 @@ fn users_tokens_and_logins(dev: &Dev) {
     let url = dev.file.nodes[1].http.clone();
     let as_anna = |args: &[&str]| run(args, &[("REGENT_URL", &url), ("REGENT_TOKEN", &token)]);
     assert_eq!(as_anna(&["session", "list"]).0, 0);
-    let (code, out, err) = as_anna(&["agent", "list"]);
+    let (code, out, err) = as_anna(&["lease", "prefix", "list"]);
     assert_eq!((code, out.as_str()), (1, ""));
     assert!(err.contains("forbidden"), "{err}");
     dev.cli_output(&["user", "passwd", "anna", "--password-file", &new]);
