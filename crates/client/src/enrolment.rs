@@ -276,7 +276,7 @@ async fn find_cluster(token: &JoinToken) -> Result<VerifiedCluster, EnrolmentErr
     }
 }
 
-fn invalid(reason: impl ToString) -> EnrolmentError {
+fn invalid(reason: impl std::fmt::Display) -> EnrolmentError {
     EnrolmentError::Invalid(reason.to_string())
 }
 

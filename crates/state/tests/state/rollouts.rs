@@ -370,7 +370,7 @@ fn rollout_counts_as_one_command_and_old_ones_give_way() {
 fn sets_are_bounded_and_log_the_payload_once() {
     let mut world = fleet(&[]);
     world.is_unchecked = true;
-    for n in 0..2 * MAX_DELIVERABLE + 1 {
+    for n in 0..=2 * MAX_DELIVERABLE {
         world.step(&format!("agent a{n} labels=role:web"));
         world.step(&format!("connect a{n}"));
     }

@@ -29,12 +29,11 @@ pub(super) fn with_status(
 /// Gives an agent its turn. The command fails immediately if the sender has lost the right to send it.
 pub(super) fn start(txn: &mut Txn<'_>, rollout: &Rollout, agent: &AgentId) {
     let mut recipient = find(txn.state(), rollout.started, agent).expect("a ready agent has a recipient");
-    let command = match command_of(txn.state(), &recipient) {
-        Some(earlier) => commands::requests::queue_again(txn, &earlier),
-        None => {
-            let new = new_command(txn, rollout, agent);
-            commands::queue(txn, new)
-        }
+    let command = if let Some(earlier) = command_of(txn.state(), &recipient) {
+        commands::requests::queue_again(txn, &earlier)
+    } else {
+        let new = new_command(txn, rollout, agent);
+        commands::queue(txn, new)
     };
     recipient.command = Some(command.id.clone());
 

@@ -117,7 +117,7 @@ impl Rollouts {
             );
         }
         self.update_agent(id, |index| {
-            change_in_set(&mut index.available_agents, before, after)
+            change_in_set(&mut index.available_agents, before, after);
         });
     }
 
