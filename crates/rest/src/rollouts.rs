@@ -16,7 +16,7 @@ use regent_node::ids;
 use regent_node::record_watch::{RecordWatch, Watched};
 use regent_node::request::{CATCH_UP_TIMEOUT, Committed, ReadRequest, ReadView, WriteRequest};
 use regent_state::operation::StartRollout;
-use regent_state::record::{self, AgentSelector, ExecutionLimits, RecipientState, RolloutPlan};
+use regent_state::record::{self, AgentSelector, ExecutionLimits, RecipientState, RolloutPlan, RolloutState};
 use regent_state::{Operation, Permission, State};
 use regent_types::command::MAX_JSON_BYTES;
 use regent_types::duration::HumanDuration;
@@ -202,7 +202,10 @@ pub(super) async fn agents(
     let count = query.status.is_none().then(|| rollout.counts.total() as usize);
     let (records, total, next_cursor) = page.take(count, records, key, bytes);
     Ok(snapshot.json(&api::RolloutAgentList {
-        agents: records.into_iter().map(|one| agent_view(one, state)).collect(),
+        agents: records
+            .into_iter()
+            .map(|one| agent_view(one, rollout, state))
+            .collect(),
         total,
         next_cursor,
     }))
@@ -313,7 +316,11 @@ fn command_of<'a>(recipient: &record::Recipient, state: &'a State) -> Option<&'a
     Some(state.command(recipient.command.as_ref()?)?)
 }
 
-fn agent_view<'a>(recipient: &record::Recipient, state: &'a State) -> api::RolloutAgent<JsonText<'a>> {
+fn agent_view<'a>(
+    recipient: &record::Recipient,
+    rollout: &record::Rollout,
+    state: &'a State,
+) -> api::RolloutAgent<JsonText<'a>> {
     let command = command_of(recipient, state).map(commands::view);
     let mut agent = api::RolloutAgent {
         agent_id: recipient.agent.clone(),
@@ -326,6 +333,9 @@ fn agent_view<'a>(recipient: &record::Recipient, state: &'a State) -> api::Rollo
     };
     let unavailability = || Some(state.agent(&recipient.agent)?.unavailability()?.to_owned());
     match (&recipient.state, command) {
+        (RecipientState::Waiting, _) if rollout.state != RolloutState::Running => {
+            agent.reason = unavailability().or_else(|| Some("had no turn".to_owned()));
+        }
         (RecipientState::Waiting, _) => {
             let other = || Some(format!("behind rollout {}", state.rollout_before(recipient)?));
             agent.reason = unavailability().or_else(other);

@@ -479,7 +479,7 @@ fn decide(state: &State, who: &Principal, role: Role, permission: Permission<'_>
         }
         P::SendCustomAction(id) => only(is_sender_of(id) || role >= Role::Operator, &|| {
             format!(
-                "{who} is not a sender of agent {id}; an operator can change that with `regent agent register {id} --sender`"
+                "{who} is not a sender of agent {id}; an operator can list all its senders anew with `regent agent register {id} --sender NAME...`"
             )
         }),
         P::SendSessionAction => operator(false, "send the actions of sessions as commands"),

@@ -125,9 +125,9 @@ pub enum RolloutStatus {
     Running,
     /// It starts no command until it is retried.
     Halted,
-    /// Each agent has completed the action, or was skipped.
+    /// Each agent has completed the action, or was skipped while others have completed it.
     Completed,
-    /// An agent has failed, or has had no turn.
+    /// An agent has failed or has had no turn, or all were skipped.
     Failed,
     /// It was cancelled.
     Cancelled,

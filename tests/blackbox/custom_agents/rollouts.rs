@@ -53,7 +53,7 @@ async fn failure_halts_a_rollout_and_a_retry_continues_it() {
 
     let (code, rows, notes) = dev.cli(&send);
     assert!(
-        code == 1 && notes.contains("rollout v1 is halted: 1 of 3 agents failed"),
+        code == 1 && notes.contains("rollout v1 is halted: an agent has failed (1/3 completed, 1 failed)"),
         "{notes}"
     );
     let rows: Vec<_> = rows.lines().skip(1).collect();

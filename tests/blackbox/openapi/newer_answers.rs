@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use regent_types::{
     agent, auth, browser_access, cluster, command, event, home, keys, lease, lenient, machine, observe,
-    problem, provider, save, secret, session, template,
+    problem, provider, rollout, save, secret, session, template,
 };
 use serde_json::{Map, Value, json};
 
@@ -43,6 +43,7 @@ fn something_unknown_at_any_place_is_read() {
         problem::{Problem}
         provider::{DeviceLogin, DeviceLoginPending, IdentityProvider, IdentityProviderList, LinkedAccounts}
         provider::{OidcLogin, ProviderTest, SignInProviderList}
+        rollout::{Rollout, RolloutAgentList, RolloutList}
         save::{HomeWorkList}
         secret::{Secret, SecretList}
         session::{Session, SessionAction, SessionLink, SessionList}

@@ -25,6 +25,9 @@ pub(crate) struct Sources<'a> {
 impl Sources<'_> {
     /// Returns the credentials. The exchange of a join token waits until the cluster can be reached.
     pub(crate) async fn resolve(&self) -> anyhow::Result<Credentials> {
+        if self.servers.is_some() && self.urls().is_empty() {
+            return Err(UsageError("servers has no URL: give it one, or remove it".to_owned()).into());
+        }
         if let Some(data) = self.data {
             secrets::check_owner(data)?;
         }

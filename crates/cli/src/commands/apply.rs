@@ -141,7 +141,7 @@ async fn compare<'a>(
             Resource::Provider(settings) => settings.plan(client, findings).await,
             Resource::DefaultQuota(limits) => Ok(quota::plan(limits, client, &mut cluster)),
             Resource::User(manifest) => user::plan(manifest, client, &mut cluster),
-            Resource::Agent(manifest) => agent::plan(*manifest, client, &mut cluster),
+            Resource::Agent(manifest) => agent::plan(*manifest, client, &mut cluster, findings),
             Resource::LeasePrefix(prefix) => prefix.plan(client, &cluster),
             Resource::Template(manifest) => manifest.plan(client, &cluster, findings).await,
         };

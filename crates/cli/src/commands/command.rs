@@ -8,12 +8,12 @@ mod wait;
 use clap::Subcommand;
 use regent_client::{Client, CommandFilter};
 use regent_types::command::{Command as Record, CommandStatus};
-use regent_types::rollout::Rollout;
+use regent_types::rollout::{Rollout, RolloutStatus};
 use regent_types::{AgentId, CommandId, RolloutName, SessionName};
-use serde_json::Value;
 
 use self::show::{COLUMNS, row};
 use crate::output::{self, Format};
+use crate::usage_error::UsageError;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -30,11 +30,11 @@ pub(crate) enum Command {
         /// Show only commands of this rollout. An agent has one from its turn on.
         #[arg(long, value_name = "NAME")]
         rollout: Option<RolloutName>,
-        /// Show only commands with this status, such as pending or failed.
-        #[arg(long, value_parser = status)]
-        status: Option<CommandStatus>,
+        /// Show only those with this status, such as pending or failed.
+        #[arg(long)]
+        status: Option<String>,
         /// List rollouts, and not commands.
-        #[arg(long, conflicts_with_all = ["agent", "session", "rollout", "status"])]
+        #[arg(long, conflicts_with_all = ["agent", "session", "rollout"])]
         rollouts: bool,
     },
     /// Show a command with its payload, progress, result and earlier runs, or a rollout with each of its agents.
@@ -90,10 +90,20 @@ impl SubjectArgs {
     }
 }
 
-fn status(text: &str) -> Result<CommandStatus, String> {
-    serde_json::from_value(Value::from(text)).map_err(|_| {
-        "unknown status: use pending, sent, acknowledged, completed, failed, cancelled or expired".to_owned()
-    })
+fn parse_status<S: Copy, const N: usize>(
+    text: Option<String>,
+    all: [S; N],
+    name_of: fn(S) -> &'static str,
+) -> Result<Option<S>, UsageError> {
+    let Some(text) = text else { return Ok(None) };
+    let found = all.into_iter().find(|status| name_of(*status) == text);
+    let unknown = || {
+        UsageError(format!(
+            "unknown status {text:?}: use {}",
+            all.map(name_of).join(", ")
+        ))
+    };
+    found.map(Some).ok_or_else(unknown)
 }
 
 /// Sends the request and prints the response.
@@ -102,9 +112,15 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
     let one_rollout = |record: &Rollout| output::record(format, record, &rollout::COLUMNS, rollout::row);
     match command {
         Command::Send(send) => send.run(client, format).await,
-        Command::List { rollouts: true, .. } => output::records(
+        Command::List {
+            rollouts: true,
+            status,
+            ..
+        } => output::records(
             format,
-            &client.all_rollouts(None).await?,
+            &client
+                .all_rollouts(parse_status(status, RolloutStatus::ALL, RolloutStatus::as_str)?)
+                .await?,
             &rollout::COLUMNS,
             rollout::row,
         ),
@@ -123,7 +139,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
                 agent,
                 session,
                 rollout,
-                status,
+                status: parse_status(status, CommandStatus::ALL, CommandStatus::as_str)?,
             };
             output::records(format, &client.all_commands(&filter).await?, &COLUMNS, row)
         }

@@ -194,10 +194,12 @@ pub(crate) fn next_step(state: &State, name: &RolloutName, now: Timestamp) -> Op
     if let Some(max) = rollout.plan.max_failures
         && counts.failed > max
     {
-        let (failed, total) = (counts.failed, counts.total());
-        return Some(Step::Halt(format!(
-            "{failed} of {total} agents failed, and the limit is {max}"
-        )));
+        // Without the number, because commands that run can still raise it.
+        let reason = match max {
+            0 => "an agent has failed".to_owned(),
+            max => format!("the limit of {max} failed agents is exceeded"),
+        };
+        return Some(Step::Halt(reason));
     }
     if state
         .user(&rollout.sender)
@@ -215,6 +217,7 @@ pub(crate) fn next_step(state: &State, name: &RolloutName, now: Timestamp) -> Op
 fn ending_of(rollout: &Rollout) -> RolloutEnding {
     let total = rollout.counts.total();
     let reason = match (rollout.counts.failed, rollout.counts.waiting) {
+        (0, 0) if rollout.counts.completed == 0 => "all agents were skipped".to_owned(),
         (0, 0) => return RolloutEnding::Completed,
         (failed, 0) => format!("{failed} of {total} agents failed"),
         (0, waiting) => format!("it expired before {waiting} of {total} agents had their turn"),

@@ -239,7 +239,7 @@ fn same_name_attaches_only_with_the_same_content_and_sender() {
         &mut world,
         "rollout v1 as=ci
          rollout v1 as=ci
-         rollout v1 as=ci payload=[] -> other content
+         rollout v1 as=ci payload=[] -> another payload
          rollout v1 -> another sender
          rollout v2 labels=role:db -> no agent matches
          rollout v2 action=stop_session -> custom action",
@@ -248,6 +248,28 @@ fn same_name_attaches_only_with_the_same_content_and_sender() {
         (world.state.rollouts().len(), world.state.commands().len()),
         (1, 1)
     );
+}
+
+/// Regression: a CI job that was repeated in order to go back succeeded, and sent nothing.
+#[test]
+fn completed_rollout_is_no_answer_once_a_newer_one_has_followed() {
+    let mut world = fleet(&["a"]);
+    play(&mut world, "rollout v1");
+    report(&mut world, "complete", "a");
+    play(&mut world, "rollout check action=status\nrollout v2\nrollout v1");
+    report(&mut world, "complete", "a");
+    play(&mut world, "rollout v1 -> rollout v2 has sent that action");
+}
+
+#[test]
+fn rollout_that_has_reached_no_agent_does_not_complete() {
+    let mut world = fleet(&["a"]);
+    for name in ["v1", "v2"] {
+        play(&mut world, &format!("rollout {name}"));
+        report(&mut world, "fail", "a");
+    }
+    play(&mut world, "retry-rollout v1");
+    assert_eq!(shown(&world, "v1"), "failed: a=skipped");
 }
 
 #[test]

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 
 use super::cluster::Cluster;
 use super::documents::Document;
+use super::findings::Findings;
 use super::form;
 use super::plan::{self, Change, Plan};
 
@@ -92,9 +93,17 @@ pub(super) fn plan<'a>(
     manifest: Manifest,
     client: &'a Client,
     cluster: &mut Cluster,
+    findings: &mut Findings,
 ) -> anyhow::Result<Plan<'a>> {
     let id = manifest.metadata.name;
     let spec = manifest.spec;
+    // No error, because the user of an identity provider exists only from her first sign-in on.
+    let senders = spec.senders.iter().flat_map(|senders| &senders.users);
+    for name in senders.chain(spec.allowed_users.iter().flatten()) {
+        if cluster.lacks_user(name) {
+            findings.warn(format!("user {name} does not exist"), &id);
+        }
+    }
     let stored = cluster.agents.get(&id);
     let is_new = stored.is_none();
     let mut changes = difference(&stored.map_or_default(comparable), &json!(spec))?;

@@ -48,8 +48,8 @@ impl Cluster {
             let prefixes = client.all_lease_prefixes().await?.into_iter();
             cluster.prefixes = prefixes.map(|prefix| (prefix.prefix.clone(), prefix)).collect();
         }
-        // The users and agents of a prefix must exist.
-        if needs.users || needs.prefixes {
+        // Prefixes and agents list users.
+        if needs.users || needs.prefixes || needs.agents {
             cluster.caller = Some(client.me().await?);
             let users = client.all_users().await?.into_iter();
             cluster.users = users.map(|user| (user.username.clone(), user)).collect();

@@ -58,7 +58,11 @@ fn agent_row(agent: &RolloutAgent) -> Vec<String> {
     let outcome = if agent.trimmed {
         Some("(trimmed)".to_owned())
     } else if agent.result.is_null() {
-        agent.error.clone().or_else(|| agent.reason.clone())
+        agent
+            .error
+            .as_ref()
+            .or(agent.reason.as_ref())
+            .map(|text| text.replace('\n', " | "))
     } else {
         Some(shortened(&agent.result.to_string()))
     };
@@ -115,11 +119,16 @@ pub(super) async fn wait(
     .await?;
     let name = &rollout.name;
     if !rollout.is_settled() {
-        let advice = format!("rollout {name} goes on; `regent command cancel --rollout {name}` cancels it");
+        let advice = format!(
+            "rollout {name} goes on; `regent command get --rollout {name} --wait` follows it, and `cancel` ends it"
+        );
         return Err(Interrupted(advice).into());
     }
     show(client, &rollout, format).await?;
     if rollout.status == RolloutStatus::Completed {
+        if rollout.counts.skipped > 0 {
+            output::note(&summary(&rollout));
+        }
         return Ok(());
     }
     anyhow::bail!(
@@ -129,7 +138,11 @@ pub(super) async fn wait(
 }
 
 pub(super) fn summary(rollout: &Rollout) -> String {
-    let detail = rollout.reason.clone().unwrap_or_else(|| counted(rollout.counts));
+    let counts = counted(rollout.counts);
+    let detail = rollout
+        .reason
+        .as_ref()
+        .map_or_else(|| counts.clone(), |reason| format!("{reason} ({counts})"));
     let verb = match rollout.status {
         RolloutStatus::Completed | RolloutStatus::Failed => "has",
         RolloutStatus::Running
@@ -212,7 +225,9 @@ async fn obstacle(client: &Client, rollout: &Rollout) -> Option<String> {
     }
     let names = names.join(", ");
     if status == RolloutAgentStatus::Running {
-        return Some(format!("waiting for the outcome on {names}"));
+        return Some(format!(
+            "waiting for the outcome on {names}; without a replica, it fails after five minutes, or at a cancel"
+        ));
     }
     let more = match list.total.saturating_sub(MAX_NAMED.into()) {
         0 => String::new(),

@@ -112,7 +112,7 @@ async fn only_selected_users_can_acquire_reserved_leases() {
     let reserved = node.put(prefix, set).await.ok(200);
     assert_eq!(
         reserved,
-        json!({ "prefix": "prod/", "users": ["alice"], "agents": [] })
+        json!({ "prefix": "prod/", "users": ["alice"], "agents": [], "readers": [] })
     );
     let lease = "/api/v1/leases/prod%2Fdb";
     let (acquire, body) = (

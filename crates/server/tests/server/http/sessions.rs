@@ -112,9 +112,8 @@ async fn users_can_access_only_their_own_sessions() {
     assert_eq!(commands.body["total"], 0);
     let own = alice.get("/api/v1/sessions").await.is(200);
     assert_eq!(own.body["total"], 1);
-    as_bob(Method::GET, "/api/v1/agents", Value::Null)
-        .await
-        .problem(403, "forbidden");
+    let agents = as_bob(Method::GET, "/api/v1/agents", Value::Null).await.is(200);
+    assert_eq!(agents.body["total"], 0);
 }
 
 #[tokio::test]

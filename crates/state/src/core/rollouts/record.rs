@@ -91,6 +91,35 @@ pub struct RolloutPlan {
     pub limits: ExecutionLimits,
 }
 
+impl RolloutPlan {
+    /// Returns the name of a field in which two plans differ, for users.
+    pub(crate) fn first_difference(&self, other: &Self) -> Option<&'static str> {
+        let Self {
+            selector,
+            action,
+            payload,
+            max_parallel,
+            max_failures,
+            expires_ms,
+            limits,
+        } = self;
+        let fields = [
+            ("selection of agents", *selector == other.selector),
+            ("action", *action == other.action),
+            (
+                "payload, which is compared byte for byte",
+                *payload == other.payload,
+            ),
+            ("`maxParallel`", *max_parallel == other.max_parallel),
+            ("`maxFailures`", *max_failures == other.max_failures),
+            ("`expiresIn`", *expires_ms == other.expires_ms),
+            ("`timeout` or `maxAttempts`", *limits == other.limits),
+        ];
+        let (name, _) = fields.into_iter().find(|(_, is_equal)| !is_equal)?;
+        Some(name)
+    }
+}
+
 /// Conditions that an agent must all meet.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentSelector {

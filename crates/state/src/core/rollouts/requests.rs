@@ -32,13 +32,8 @@ pub(crate) fn start(txn: &mut Txn<'_>, op: &StartRollout) -> Applied {
     let sender = commands::requests::sender(txn)?;
     check_plan(&op.plan)?;
     if let Some(existing) = txn.state().rollout(&op.name) {
-        if existing.sender_id == sender.id && existing.plan == op.plan {
-            return Ok(existing.clone().into());
-        }
-        return Err(Rejection::WrongState(format!(
-            "rollout {} exists with other content or another sender; choose another name",
-            op.name
-        )));
+        check_attach(txn.state(), existing, sender.id, &op.plan)?;
+        return Ok(existing.clone().into());
     }
     let agents = select(txn, &op.plan.selector)?;
     commands::requests::check_sender_limits(txn, sender.id, &sender.name, op.plan.payload.len())?;
@@ -71,6 +66,49 @@ pub(crate) fn start(txn: &mut Txn<'_>, op: &StartRollout) -> Applied {
         });
     }
     Ok(Outcome::upserted(rollout, true))
+}
+
+/// Rejects a request with the name of an existing rollout, unless that one gives the true answer to it.
+fn check_attach(
+    state: &State,
+    existing: &Rollout,
+    sender: UserId,
+    plan: &RolloutPlan,
+) -> Result<(), Rejection> {
+    let name = &existing.name;
+    let conflict = |why: String| Err(Rejection::WrongState(why));
+    if existing.sender_id != sender {
+        return conflict(format!(
+            "rollout {name} exists, and has another sender; choose another name"
+        ));
+    }
+    if let Some(field) = existing.plan.first_difference(plan) {
+        return conflict(format!(
+            "rollout {name} exists with another {field}; repeat the request exactly, or choose another name to send it again"
+        ));
+    }
+    // A CI job that is repeated in order to go back would succeed, and leave the newer version.
+    if existing.state.status() == RolloutStatus::Completed
+        && let Some(newer) = successor_of(state, existing)
+    {
+        return conflict(format!(
+            "rollout {name} has completed, and rollout {} has sent that action to its agents since; choose another name to send it again",
+            newer.name
+        ));
+    }
+    Ok(())
+}
+
+/// Returns a newer rollout of the same action that has given a turn to one of the same agents.
+fn successor_of<'a>(state: &'a State, older: &Rollout) -> Option<&'a Arc<Rollout>> {
+    let is_shared = |recipient: &Arc<Recipient>| {
+        let key = (older.started, Some(recipient.agent.clone()));
+        recipient.command.is_some() && state.recipients().contains_key(&key)
+    };
+    let mut newer = state.rollouts_after(older.started);
+    newer.find(|newer| {
+        newer.plan.action == older.plan.action && state.recipients_of(newer, None).any(is_shared)
+    })
 }
 
 fn check_plan(plan: &RolloutPlan) -> Result<(), Rejection> {
