@@ -189,6 +189,24 @@ async fn executable_files_are_actions() {
 
 #[tokio::test]
 #[ignore = "variation"]
+async fn rollout_shows_all_digits_of_payload_and_results() {
+    let fleet = Fleet::start().await;
+    fleet
+        .dev
+        .cli_output(&["agent", "register", "web", "--label", "role=web"]);
+    let _replica = fleet.serve();
+    let json = r#"{"z":1.50,"a":123456789012345678901234567890}"#;
+    let send = format!("command send --label role=web echo --payload {json} --rollout v1 --wait");
+    let output = |line: &str| fleet.dev.cli(&line.split(' ').collect::<Vec<_>>()).1;
+    assert!(output(&send).contains(json));
+    let document = output("command get --rollout v1 -o json");
+    assert_eq!(document.matches(json).count(), 2, "{document}");
+    assert!(output("command get --rollout v1 -o yaml").contains("agentId: web"));
+    assert_eq!(output("command get --rollout v1 -o name").trim(), "web");
+}
+
+#[tokio::test]
+#[ignore = "variation"]
 async fn odd_actions_have_a_result_or_a_clear_error() {
     let fleet = Fleet::start().await;
     let _replica = fleet.serve();
@@ -231,6 +249,13 @@ async fn odd_actions_have_a_result_or_a_clear_error() {
     ] {
         write_executable(&fleet.folder, "odd", content);
         assert_ended_as(&fleet.run("odd").await, status, error);
+    }
+
+    for path in ["actions/echo", "actions"].map(|path| fleet.folder.join(path)) {
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o777)).unwrap();
+        assert_ended_as(&fleet.run("echo").await, "failed", "chmod o-w");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o775)).unwrap();
+        assert_eq!(fleet.run("echo").await["status"], "completed");
     }
 }
 

@@ -60,7 +60,7 @@ async fn revision(dev: &Dev) -> u64 {
     response.header("x-regent-index").parse().unwrap()
 }
 
-/// Checks that a text causes no write. The cluster also writes by itself at times, so one quiet run is enough.
+/// Checks that a text causes no write. The cluster also makes occasional writes of its own, so one quiet run is enough.
 async fn assert_no_write(dev: &Dev, text: &str, flags: &[&str]) -> String {
     regent_harness::eventually("a run without a write", || async {
         let before = revision(dev).await;

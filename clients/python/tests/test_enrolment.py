@@ -1,5 +1,6 @@
 """Both forms of a join token, against a node that issues its own certificate."""
 
+import asyncio
 import contextlib
 import socket
 import ssl
@@ -127,3 +128,24 @@ async def test_server_of_another_ca_gets_no_secret(node: Node, tmp_path: Path, p
         async with await AsyncClient.enroll(name, token, data=data, urls=[stranger, node.url]) as client:
             assert (await client.agents.register(name))["agentId"] == name
     assert requests == [("/api/v1/cluster/ca", None)] * 2
+
+
+async def test_running_agent_stores_a_rotated_ca_and_the_members(node: Node, tmp_path: Path) -> None:
+    """Runs last, because a rotation revokes join tokens."""
+    token = await asyncio.to_thread(node.admin.agents.create_join_token, "lasting")
+    await (await AsyncClient.enroll("lasting", token, data=tmp_path)).close()
+    urls, ca = tmp_path / "cluster-urls", tmp_path / "cluster-ca.pem"
+    urls.write_text(f"{node.url}\nhttps://127.0.0.1:1\n")
+    former = ca.read_text()
+
+    async with await AsyncClient.enroll("lasting", data=tmp_path) as client:
+        agent = client.agent("lasting")
+        serving = asyncio.create_task(agent.run())
+        await asyncio.to_thread(until, lambda: urls.read_text().split() == [node.url])
+        trusted = client._transport.config.tls.get_ca_certs(binary_form=True)
+        await asyncio.to_thread(node.admin.request, "POST", "/cluster/rotate-keys")
+        await asyncio.to_thread(until, lambda: client._transport.config.tls.get_ca_certs(binary_form=True) != trusted)
+        current = (await client.request("GET", "/cluster/ca"))["certificate"]
+        assert former.strip() != current.strip() == ca.read_text().strip()
+        agent.stop()
+        await serving

@@ -81,7 +81,7 @@ pub(crate) enum Command {
 pub(crate) enum AgentCommand {
     /// Run an agent on this machine.
     Run(Box<AgentConfig>),
-    /// Run an agent whose actions are the executable files of a directory.
+    /// Run an agent that offers the executable files of a directory as actions.
     Serve(Box<ServeConfig>),
 }
 

@@ -143,7 +143,7 @@ fn run_service(
     Ok(run_with_log(runtime, traces, service))
 }
 
-/// Runs a service whose log is started, and ends the log.
+/// Runs a service after the start of its log, and ends the log.
 fn run_with_log(
     runtime: tokio::runtime::Runtime,
     traces: Option<Traces>,

@@ -1,4 +1,4 @@
-//! `regent agent serve`: an agent whose actions are the executable files of a directory.
+//! `regent agent serve`: an agent that offers the executable files of a directory as actions.
 //!
 //! It is a [`CustomAgent`] with one handler. `directory` finds the file of a command, `execution` runs it under the watchdog of
 //! `lease hold`, and `capture` turns its output into progress, a result or an error. An idle agent has no helper process.
@@ -43,7 +43,8 @@ pub(crate) async fn run(config: ServeConfig) -> anyhow::Result<ExitCode> {
     let labels = crate::agent::labels(&config.labels)?;
     let ttl = config.lease_ttl.unwrap_or(DEFAULT_TTL);
     if !(MIN_TTL_MS..=MAX_TTL_MS).contains(&ttl.millis()) {
-        let (min, max) = (HumanDuration(MIN_TTL_MS), HumanDuration(MAX_TTL_MS));
+        let min = HumanDuration(MIN_TTL_MS);
+        let max = HumanDuration(MAX_TTL_MS);
         return Err(UsageError(format!("lease-ttl must be between {min} and {max}")).into());
     }
     let sources = Sources {

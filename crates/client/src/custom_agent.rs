@@ -9,6 +9,7 @@
 
 mod handler;
 mod outcome;
+mod rejoin;
 mod runs;
 mod signals;
 mod term;
@@ -28,6 +29,7 @@ use tokio::sync::{Mutex, watch};
 use self::handler::Handlers;
 pub use self::handler::{HandlerError, ReceivedCommand, Validity};
 pub use self::outcome::ActionResult;
+use self::rejoin::Rejoin;
 use self::signals::StopSignals;
 use self::term::{Settings, Term};
 use self::worker::Worker;
@@ -192,10 +194,12 @@ impl CustomAgent {
         let terms = async {
             // A dropped call may have left a handler.
             worker.wait_for_handler().await;
+            let mut rejoin = Rejoin::new();
             while !self.settings.is_stopping() {
-                let ended = Term::new(&self.settings, &mut worker).run().await;
+                let ended = Term::new(&self.settings, &mut worker, &mut rejoin).run().await;
                 worker.wait_for_handler().await;
                 ended?;
+                let _ = tokio::time::timeout(rejoin.next_delay(), self.settings.stop_requested()).await;
             }
             Ok(())
         };

@@ -4,7 +4,7 @@
 //! The *plain* one is only a secret, so the caller must know the URLs and the CA. `folder` has the files, `verified` finds the CA,
 //! and `upkeep` keeps the stored CA and URLs current while the agent runs.
 //!
-//! Invariant: the secret of a long token is sent only to a server whose certificate comes from the CA that the token names.
+//! Invariant: the secret of a long token is sent only to a server with a certificate from the CA that the token names.
 
 mod folder;
 mod upkeep;

@@ -7,8 +7,9 @@ use regent_types::Code;
 use regent_types::rollout::{
     CreateRollout, Rollout, RolloutAgent, RolloutAgentList, RolloutAgentStatus, RolloutList, RolloutStatus,
 };
-use regent_types::{Revision, RolloutName};
+use regent_types::{Revision, RolloutName, json_text};
 use serde::Serialize;
+use serde::de::IgnoredAny;
 
 use crate::page::{Page, fetch_all};
 use crate::request::ApiRequest;
@@ -150,6 +151,27 @@ impl Client {
             Ok((list.agents, list.next_cursor))
         })
         .await
+    }
+
+    /// Returns a rollout as one JSON text, with all its agents in the member `agents`. Unlike the parsed records, it has the
+    /// payload and the results with their order of keys and all digits. [`json_text`] takes it apart.
+    ///
+    /// # Errors
+    /// Those of [`Client::rollout`].
+    pub async fn rollout_text(&self, name: &RolloutName) -> Result<String, Error> {
+        let rollout = self.send(ApiRequest::get(["rollouts", name.as_str()])).await?;
+        let rollout = String::from_utf8_lossy(&rollout.body);
+        let agents = fetch_all(|page| async move {
+            let request = ApiRequest::get(["rollouts", name.as_str(), "agents"]);
+            let response = self.send(request.query(page.query())).await?;
+            let list: RolloutAgentList<IgnoredAny> = response.json()?;
+            let text = String::from_utf8_lossy(&response.body);
+            let agents = json_text::elements(json_text::member(&text, "agents").unwrap_or_default());
+            Ok((agents.map(str::to_owned).collect(), list.next_cursor))
+        })
+        .await?;
+        let members = rollout.trim_end().strip_suffix('}').unwrap_or_default();
+        Ok(format!(r#"{members},"agents":[{}]}}"#, agents.join(",")))
     }
 
     /// Cancels a rollout. No further agent gets the action, and the handlers that run are asked to stop.

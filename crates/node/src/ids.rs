@@ -57,7 +57,7 @@ pub fn command_id() -> CommandId {
     CommandId::new(format!("cmd-{}", hex::encode(random::<8>()))).expect("a valid id")
 }
 
-/// Returns a name for a rollout whose sender has chosen none, `rollout-{16 hex digits}`.
+/// Returns the default name of a rollout, `rollout-{16 hex digits}`.
 pub fn rollout_name() -> RolloutName {
     RolloutName::new(format!("rollout-{}", hex::encode(random::<8>()))).expect("a valid name")
 }

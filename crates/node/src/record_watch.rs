@@ -68,7 +68,8 @@ mod tests {
     fn request_is_woken_only_for_its_command() {
         let watch = RecordWatch::default();
         let [one, other] = ["a", "b"].map(|id| Watched::Command(CommandId::new(id).unwrap()));
-        let (first, second) = (watch.subscribe(one.clone()), watch.subscribe(one.clone()));
+        let first = watch.subscribe(one.clone());
+        let second = watch.subscribe(one.clone());
         watch.wake(&other);
         assert!(!first.changes.has_changed().unwrap());
         drop(first);

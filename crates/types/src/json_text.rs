@@ -102,6 +102,18 @@ pub fn members(object: &str) -> impl Iterator<Item = (String, Range<usize>)> {
     })
 }
 
+/// Returns the text of each element of an array. Ends at the first thing that is none.
+pub fn elements(array: &str) -> impl Iterator<Item = &str> {
+    let mut position = 0;
+    let mut separator = '[';
+    std::iter::from_fn(move || {
+        let (IgnoredAny, value) = value_after(array, position, separator)?;
+        position = value.end;
+        separator = ',';
+        Some(&array[value])
+    })
+}
+
 /// Parses the value that follows `separator` at `position`, and returns it with its position.
 fn value_after<T: serde::de::DeserializeOwned>(
     text: &str,
@@ -145,6 +157,13 @@ mod tests {
         for other in ["", "[1]", "{}", "{\"a\"", "{\"a\":", "\"a\":1"] {
             assert_eq!(members(other).count(), 0, "{other}");
         }
+    }
+
+    #[test]
+    fn elements_keep_their_text() {
+        let found: Vec<_> = elements(r#" [ 1.50 ,{"a": "]"},[]]"#).collect();
+        assert_eq!(found, ["1.50", r#"{"a": "]"}"#, "[]"]);
+        assert_eq!(elements("[ ]").count(), 0);
     }
 
     #[test]

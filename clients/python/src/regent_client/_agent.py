@@ -18,9 +18,11 @@ from ._description import Description
 from ._guard import MAX_TTL_MS
 from ._handlers import Handler
 from ._members import Members
+from ._rejoin import Rejoin
 from ._runs import Runs
 from ._term import Term
 from ._transport import Transport, log
+from ._upkeep import Upkeep
 
 MIN_TTL_MS = 1_000
 
@@ -34,10 +36,11 @@ class AsyncAgent:
     it again, with the same id and a higher fencing token. The sender limits that with `max_attempts`.
     """
 
-    def __init__(self, transport: Transport, agent_id: str, ttl: float) -> None:
+    def __init__(self, transport: Transport, upkeep: Upkeep, agent_id: str, ttl: float) -> None:
         if not MIN_TTL_MS <= ttl * 1000 <= MAX_TTL_MS:
             raise ValueError(f"ttl must be 1 to 3600 seconds, not {ttl}")
         self._transport = transport
+        self._upkeep = upkeep
         self._id = agent_id
         self._ttl_ms = round(ttl * 1000)
         self._runs = Runs()
@@ -77,8 +80,10 @@ class AsyncAgent:
         if self._is_running:
             raise RuntimeError(f"agent {self._id} already runs; create another one for a second replica")
         self._is_running = True
-        members = Members(self._transport)
+        members = Members(self._transport, self._upkeep)
         following = asyncio.create_task(members.follow())
+        rejoin = Rejoin()
+        delay = 0.0
         try:
             while True:
                 if run := self._runs.running:
@@ -86,11 +91,12 @@ class AsyncAgent:
                     await self._runs.wait_until_idle()
                 # `stop` sets its flag and then reads the term, so one of the two sides notices the other.
                 self._term = Term(
-                    members, self._id, self._ttl_ms, self._runs, self._description, lambda: self._is_stopping
+                    members, rejoin, self._id, self._ttl_ms, self._runs, self._description, lambda: self._is_stopping
                 )
                 if self._is_stopping:
                     return
-                await self._term.run()
+                await self._term.run(delay)
+                delay = rejoin.next_delay()
         finally:
             self._is_running = False
             self._term = None

@@ -47,6 +47,7 @@ class AgentConnection:
         self._unwritten: collections.deque[tuple[bytes, WSMsgType]] = collections.deque()
         self._has_unwritten = asyncio.Event()
         self._cluster_id = ""
+        self._opened_at = boot_ms()
 
         self._patience_ms = term.guard.ttl_ms // PING_TIMEOUT_PART
         # While a `hello` is unanswered, the node reads nothing else.
@@ -85,6 +86,7 @@ class AgentConnection:
                 return
             if not self._awaits_welcome:
                 self._answer_deadline = math.inf
+                self._term.rejoin.answered_for(boot_ms() - self._opened_at)
             match message.type:
                 case WSMsgType.TEXT:
                     frame = json.loads(message.data)
@@ -117,8 +119,6 @@ class AgentConnection:
                 self._send_hello()
             case "lease_renewed" if payload["token"] == term.token:
                 term.guard.record_ack(payload["seq"], payload["ttlMs"])
-                term.delays = backoff()
-            case "lease_observed":
                 term.delays = backoff()
             case "lease_lost":
                 term.lose(payload["reason"])

@@ -19,6 +19,7 @@ from ._rollouts import AsyncRollouts
 from ._secrets import AsyncSecrets
 from ._sessions import AsyncSessions
 from ._transport import Transport, route
+from ._upkeep import Upkeep
 from ._waiting import Waiter
 
 
@@ -42,6 +43,7 @@ class AsyncClient:
     ) -> None:
         config = _config.resolve(urls, token, context, ca=ca_file, cert=cert_file, key=key_file)
         self._transport = Transport(config, timeout)
+        self._upkeep = Upkeep()
         self.sessions = AsyncSessions(self._transport)
         self.homes = AsyncHomes(self._transport)
         self.secrets = AsyncSecrets(self._transport)
@@ -70,9 +72,11 @@ class AsyncClient:
         """
         files = {"ca": ca_file, "cert": cert_file, "key": key_file}
         login = await _enrolment.enroll(agent_id, join_token, data, urls, files, timeout)
-        return cls(
+        client = cls(
             login.urls, login.token, ca_file=login.ca_file, cert_file=cert_file, key_file=key_file, timeout=timeout
         )
+        client._upkeep = login.upkeep
+        return client
 
     async def __aenter__(self) -> Self:
         return self
@@ -102,7 +106,7 @@ class AsyncClient:
         After a failure of the leading replica, commands wait for `ttl` seconds: 1 to 3600. `labels` and `metadata`
         are those of the agent's `describe`.
         """
-        agent = AsyncAgent(self._transport, agent_id, ttl)
+        agent = AsyncAgent(self._transport, self._upkeep, agent_id, ttl)
         agent.describe(labels=labels, metadata=metadata)
         return agent
 

@@ -25,12 +25,17 @@ LOOPBACK_NETWORKS = (ipaddress.ip_network("127.0.0.0/8"), ipaddress.ip_network("
 StrPath = str | os.PathLike[str]
 
 
-@dataclass(frozen=True)
+@dataclass
 class Config:
     urls: list[str]
     token: str | None = field(repr=False)
     tls: ssl.SSLContext | None
-    ca_file: StrPath | None
+    ca_file: StrPath | None = None
+    cert_file: StrPath | None = None
+    key_file: StrPath | None = None
+
+    def reload_tls(self) -> None:
+        self.tls = _tls(self.ca_file, self.cert_file, self.key_file)
 
 
 def resolve(
@@ -59,7 +64,7 @@ def resolve(
     if ca or cert or key:
         _refuse_plain_text(nodes)
     tls = _tls(ca, cert, key) if any(node.startswith("https:") for node in nodes) else None
-    return Config(nodes, token and token.strip(), tls, ca)
+    return Config(nodes, token and token.strip(), tls, ca, cert, key)
 
 
 def parse_urls(urls: str | Sequence[str]) -> list[str]:

@@ -4,16 +4,15 @@ Invariants: the secret of a long join token goes only to a server with the CA th
 last file to be stored, so a folder that has it is complete.
 """
 
-import contextlib
-import os
-import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from . import _config, _join_token
 from ._config import JOIN_TOKEN_PREFIX, Config, StrPath, parse_urls
+from ._durable import staged, store
 from ._transport import Transport, route
+from ._upkeep import Upkeep
 from .errors import ApiError, ConfigError, OutcomeUnknown, Unauthenticated
 
 TOKEN_FILE = "token"
@@ -33,6 +32,7 @@ class Login:
     urls: Urls
     token: str = field(repr=False)
     ca_file: StrPath | None
+    upkeep: Upkeep = field(default_factory=Upkeep)
 
 
 async def enroll(
@@ -67,19 +67,19 @@ async def _prepare(folder: Path, join_token: str | None, urls: Urls, ca_file: St
 
     token = _join_token.parse(word)
     nodes = parse_urls(urls or token.urls)
-    _store(folder / CA_FILE, await _join_token.find_ca(token, nodes))
-    _store(folder / URLS_FILE, "\n".join(token.urls))
+    store(folder / CA_FILE, await _join_token.find_ca(token, nodes))
+    store(folder / URLS_FILE, "\n".join(token.urls))
     return Login(nodes, token.secret, folder / CA_FILE)
 
 
 async def _exchange(agent_id: str, folder: Path, config: Config, timeout: float) -> None:
     # A full or read-only disk must not use up the join token.
-    with _staged(folder, "probe"):
+    with staged(folder, "probe"):
         pass
     try:
         async with Transport(config, timeout) as transport:
             created = await transport.call("POST", route("agents", agent_id, "token"), once=True)
-            _store(folder / TOKEN_FILE, created["token"])
+            store(folder / TOKEN_FILE, created["token"])
     except ApiError as error:
         # Another replica with this folder has used the join token.
         if (folder / TOKEN_FILE).exists():
@@ -97,39 +97,14 @@ def _with_stored_cluster(folder: Path, login: Login) -> Login:
     if not (folder / URLS_FILE).exists():
         return login
     urls = login.urls or (folder / URLS_FILE).read_text().split()
-    return Login(urls, login.token, login.ca_file or folder / CA_FILE)
+    # Only what the client uses is kept current.
+    upkeep = Upkeep(
+        urls_file=None if login.urls else folder / URLS_FILE, ca_file=None if login.ca_file else folder / CA_FILE
+    )
+    return Login(urls, login.token, login.ca_file or folder / CA_FILE, upkeep)
 
 
 def _stored_token(folder: Path) -> str:
     if token := _config.read_private(folder / TOKEN_FILE).decode(errors="replace").strip():
         return token
     raise ConfigError(f"{folder / TOKEN_FILE} is empty: delete it, and pass a new join token")
-
-
-def _store(file: Path, text: str) -> None:
-    """Replaces a file atomically and durably."""
-    with _staged(file.parent, text.strip() + "\n") as staged:
-        staged.replace(file)
-    # The folder itself may be new.
-    for folder in (file.parent, file.parent.parent):
-        # Windows opens no folder, and the parent may belong to another user.
-        with contextlib.suppress(PermissionError):
-            descriptor = os.open(folder, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
-
-
-@contextlib.contextmanager
-def _staged(folder: Path, text: str) -> Iterator[Path]:
-    """Yields a synced temporary file with mode 600."""
-    descriptor, name = tempfile.mkstemp(dir=folder, prefix=".staged-")
-    try:
-        with open(descriptor, "wb") as file:
-            file.write(text.encode())
-            file.flush()
-            os.fsync(descriptor)
-        yield Path(name)
-    finally:
-        Path(name).unlink(missing_ok=True)

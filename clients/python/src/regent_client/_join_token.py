@@ -49,7 +49,7 @@ async def find_ca(token: JoinToken, urls: list[str]) -> str:
     any_certificate.check_hostname = False
     any_certificate.verify_mode = ssl.CERT_NONE
     failures = []
-    async with Transport(Config(urls, None, any_certificate, None), CA_TIMEOUT) as strangers:
+    async with Transport(Config(urls, None, any_certificate), CA_TIMEOUT) as strangers:
         for node, url in enumerate(urls):
             try:
                 answer = await strangers.attempt(node, "GET", route("cluster", "ca"), None, None, CA_TIMEOUT)

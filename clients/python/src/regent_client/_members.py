@@ -15,6 +15,7 @@ from yarl import URL
 
 from ._config import is_loopback, parse_urls
 from ._transport import Transport, backoff, log
+from ._upkeep import Upkeep
 from .errors import ConfigError, RegentError
 
 # More members than a cluster can have.
@@ -26,17 +27,18 @@ MAX_BACKOFF = 60.0
 
 
 class Members:
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, upkeep: Upkeep) -> None:
         # Reaches the given and the learned nodes. It is replaced, not changed, because requests keep indexes into it.
         self.transport = transport
         self._given = transport.urls
+        self._upkeep = upkeep
         self._cluster_id = ""
-        self._announced: list[str] = []
+        self._announced: Sequence[str] = []
         self._changed = asyncio.Event()
 
     def announce(self, cluster_id: str, urls: Sequence[str]) -> None:
         self._cluster_id = cluster_id
-        self._announced = acceptable(self._given, urls)
+        self._announced = urls
         self._changed.set()
 
     async def follow(self) -> NoReturn:
@@ -49,13 +51,14 @@ class Members:
                     await self._changed.wait()
                 delays = backoff(INITIAL_BACKOFF, MAX_BACKOFF)
             self._changed.clear()
-            announced = self._announced
+            announced = acceptable(self._given, self._announced)
             answers = await asyncio.gather(*map(self._is_member, announced))
             learned = [url for url, is_member in zip(announced, answers, strict=True) if is_member]
             if self._given + learned != self.transport.urls:
                 log.info("learned the members of the cluster: %s", ", ".join(learned))
                 self.transport = self.transport.with_urls(self._given + learned)
-            delay = None if all(answers) else next(delays)
+            is_stored = await self._upkeep.update(self.transport, self._announced)
+            delay = None if all(answers) and is_stored else next(delays)
 
     async def _is_member(self, url: str) -> bool:
         if url in self.transport.urls:

@@ -18,6 +18,7 @@ from ._description import Description
 from ._guard import Guard, boot_ms
 from ._handlers import Run
 from ._members import Members
+from ._rejoin import Rejoin
 from ._runs import Runs
 from ._transport import ATTEMPT_TIMEOUT, Transport, backoff, close_websocket, log, route
 from .errors import ApiError, Unreachable
@@ -31,6 +32,7 @@ class Term:
     def __init__(
         self,
         members: Members,
+        rejoin: Rejoin,
         agent_id: str,
         ttl_ms: int,
         runs: Runs,
@@ -38,6 +40,7 @@ class Term:
         is_stopping: Callable[[], bool],
     ) -> None:
         self.members = members
+        self.rejoin = rejoin
         self.agent_id = agent_id
         self.runs = runs
         self.description = description
@@ -51,15 +54,16 @@ class Term:
         # Secret of the last connection, with which the next one replaces it.
         self.key: str | None = None
         self.guard = Guard(ttl_ms)
+        # Delays from the first renewal of the lease on. They stay short, because only a connection can renew it.
         self.delays = backoff()
         self.is_release_sent = False
         self._connection: AgentConnection | None = None
         self._ended: asyncio.Future[None] = self.loop.create_future()
 
-    async def run(self) -> None:
-        """Returns when the term has ended. Its last handler may still run."""
+    async def run(self, delay: float) -> None:
+        """Connects after a delay, and returns when the term has ended. Its last handler may still run."""
         self.runs.on_change = self.advance
-        connecting = asyncio.create_task(self._connect_to_each_node())
+        connecting = asyncio.create_task(self._connect_to_each_node(delay))
         try:
             await asyncio.wait([connecting, self._ended], return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -117,7 +121,8 @@ class Term:
         elif self._connection:
             self._connection.advance()
 
-    async def _connect_to_each_node(self) -> None:
+    async def _connect_to_each_node(self, delay: float) -> None:
+        await asyncio.sleep(delay)
         while not self.is_over():
             transport = self.members.transport
             node = transport.preferred
@@ -130,7 +135,7 @@ class Term:
                     log.warning("no connection to %s; trying the next node: %s", transport.urls[node], error)
             finally:
                 self.members.transport.prefer_after(transport.urls[node])
-            await asyncio.sleep(next(self.delays))
+            await asyncio.sleep(next(self.delays) if self.guard.valid_until else self.rejoin.next_delay())
 
     async def _serve(self, transport: Transport, node: int) -> NoReturn:
         target = route("agents", "connect", agent_id=self.agent_id, replica=self.replica, protocol=PROTOCOL)

@@ -59,9 +59,9 @@ class Transport:
         # Index of the node that answered last.
         self.preferred = 0
         self._headers = {"Authorization": f"Bearer {config.token}"} if config.token else {}
-        self._tls = config.tls
-        self._ca_file = config.ca_file
-        self._options = self._options_of(self.urls)
+        # Copies of this transport share it, so all of them see a reloaded CA.
+        self.config = config
+        self._proxies = [_proxy(url) for url in self.urls]
         self._pools: dict[asyncio.AbstractEventLoop, tuple[_Pool, AsyncGenerator[_Pool, None]]] = {}
 
     async def __aenter__(self) -> Self:
@@ -70,15 +70,15 @@ class Transport:
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
-    def _options_of(self, urls: list[str]) -> list[dict[str, Any]]:
-        return [{"ssl": self._tls or True, "proxy": _proxy(url)} for url in urls]
+    def _options(self, node: int) -> dict[str, Any]:
+        return {"ssl": self.config.tls or True, "proxy": self._proxies[node]}
 
     def with_urls(self, urls: list[str]) -> Self:
         """Returns a transport to other nodes, which shares the connections of this one."""
         other, preferred = copy.copy(self), self.urls[self.preferred]
         other.urls = urls
         other.preferred = urls.index(preferred) if preferred in urls else 0
-        other._options = self._options_of(urls)
+        other._proxies = [_proxy(url) for url in urls]
         return other
 
     def without_token(self) -> Self:
@@ -166,7 +166,7 @@ class Transport:
             url, http = _url(self.urls[node], target), (await self._pool()).http
             async with (
                 asyncio.timeout(timeout),
-                http.request(method, url, headers=headers, data=data, **self._options[node]) as response,
+                http.request(method, url, headers=headers, data=data, **self._options(node)) as response,
             ):
                 content = await response.read()
         except (TimeoutError, aiohttp.ClientError) as error:
@@ -182,7 +182,7 @@ class Transport:
         """Returns a successful response before its body is read."""
         async with self._exchange(node, timeout):
             url, http = _url(self.urls[node], target), (await self._pool()).http
-            return await http.request(method, url, headers={**self._headers, **headers}, **self._options[node], **body)
+            return await http.request(method, url, headers={**self._headers, **headers}, **self._options(node), **body)
 
     async def download(self, target: str, headers: Mapping[str, str] | None = None) -> aiohttp.ClientResponse:
         return await self.retry(lambda node: self.open(node, "GET", target, OPEN_TIMEOUT, headers or {}), "read")
@@ -199,7 +199,7 @@ class Transport:
                 headers=self._headers,
                 timeout=aiohttp.ClientWSTimeout(ws_receive=silence, ws_close=None),
                 autoping=autoping,
-                **self._options[node],
+                **self._options(node),
             )
             return websocket
 
@@ -222,8 +222,8 @@ class Transport:
         if getattr(rejection, "verify_code", None) not in UNKNOWN_ISSUER_CODES:
             return f"the certificate of the node is not accepted: {getattr(rejection, 'verify_message', rejection)}"
         remedy = "set ca_file or REGENT_CA_FILE to the cluster's ca.pem"
-        if self._ca_file:
-            return f"the CA in {self._ca_file} has not signed the certificate of the node; {remedy}"
+        if self.config.ca_file:
+            return f"the CA in {self.config.ca_file} has not signed the certificate of the node; {remedy}"
         return f"no CA file is set, and the CAs of this system have not signed the certificate of the node; {remedy}"
 
     async def _pool(self) -> "_Pool":

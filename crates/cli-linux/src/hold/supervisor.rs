@@ -83,7 +83,7 @@ struct Processes {
     backstop: u32,
 }
 
-/// A program whose watchdog has started.
+/// A program with a running watchdog.
 pub(crate) struct Supervisor {
     schedule: KillSchedule,
     processes: Processes,

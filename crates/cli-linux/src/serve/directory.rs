@@ -4,10 +4,11 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use rustix::fs::{Access, access};
+use rustix::fs::{Access, Mode, access};
 
 use crate::usage_error::UsageError;
 
@@ -20,7 +21,7 @@ const MAX_NAME: usize = 64;
 pub(super) struct Directory(PathBuf);
 
 impl Directory {
-    /// Fails unless the directory can be read. A link is followed anew for each command.
+    /// Fails unless the directory can be read. A link is resolved again for each command.
     pub(super) fn open(path: &Path) -> Result<Self, UsageError> {
         let directory = std::path::absolute(path).map(Self);
         let checked = directory.and_then(|directory| directory.actions().map(|_| directory));
@@ -57,13 +58,17 @@ impl Directory {
             is_executable(&path),
             "the file of action {action} is not executable: run chmod +x on it, on a file system without noexec"
         );
+        anyhow::ensure!(
+            !is_writable_by_all(&path)? && !is_writable_by_all(&self.0)?,
+            "every user of the machine can replace action {action}: run chmod o-w on its file and its directory"
+        );
         if let Some(problem) = damage_of(&first_line(&path)) {
             anyhow::bail!("the file of action {action} {problem}");
         }
         Ok(path)
     }
 
-    /// Returns the entries whose name can be that of an action, sorted. Hidden files and the backups of editors have none.
+    /// Returns the entries with a valid action name, sorted. That omits hidden files and the backups of editors.
     fn entries(&self) -> io::Result<Vec<(String, PathBuf)>> {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         let mut entries = Vec::new();
@@ -84,6 +89,11 @@ impl Directory {
 
 fn is_executable(path: &Path) -> bool {
     access(path, Access::EXEC_OK).is_ok()
+}
+
+/// The agent often runs as root, so such a path would give its rights to all users.
+fn is_writable_by_all(path: &Path) -> io::Result<bool> {
+    Ok(Mode::from_raw_mode(fs::metadata(path)?.mode()).contains(Mode::WOTH))
 }
 
 /// Returns nothing for a program that can be executed but not read.

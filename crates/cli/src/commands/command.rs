@@ -156,7 +156,7 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
             Subject::Rollout(name) => {
                 let record = client.rollout(&name).await?;
                 output::note(&rollout::summary(&record));
-                rollout::show(client, &record, format).await
+                rollout::show(client, &name, format).await
             }
         },
         Command::Cancel(subject) => match subject.parsed() {

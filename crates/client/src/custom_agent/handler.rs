@@ -111,7 +111,7 @@ impl ReceivedCommand {
         }
     }
 
-    /// Returns a channel with each renewal of the lease and each request to stop, for a handler whose work runs in another process.
+    /// Returns a channel with each renewal of the lease and each request to stop, for a handler that works in another process.
     /// Reading it does not give up, so call [`give_up`](Self::give_up) after stopping that work.
     pub fn validity(&self) -> watch::Receiver<Validity> {
         self.shared.validity.subscribe()

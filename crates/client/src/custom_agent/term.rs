@@ -11,7 +11,7 @@
 
 mod leading;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::{SinkExt as _, StreamExt as _};
 use regent_dial::Backoff;
@@ -28,6 +28,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use tokio_tungstenite::tungstenite::{Bytes, Message};
 
 use super::handler::Handlers;
+use super::rejoin::Rejoin;
 use super::runs::Delivery;
 use super::worker::Worker;
 use crate::clock::boot_ms;
@@ -57,6 +58,11 @@ impl Settings {
     pub(super) fn is_stopping(&self) -> bool {
         *self.is_stopping.borrow()
     }
+
+    pub(super) async fn stop_requested(&self) {
+        let mut is_stopping = self.is_stopping.subscribe();
+        let _ = is_stopping.wait_for(|is_stopping| *is_stopping).await;
+    }
 }
 
 /// Reason for the end of a connection.
@@ -74,6 +80,7 @@ enum End {
 /// State of one connection.
 struct Connection {
     socket: WebSocket,
+    opened_at: Instant,
     /// Whether a `hello` is unanswered. The node reads nothing else meanwhile.
     awaits_welcome: bool,
     /// Time by which the node must send something.
@@ -98,11 +105,13 @@ pub(super) struct Term<'a> {
     /// Secret of the last connection, with which the next one replaces it. `None` before the first `welcome`.
     key: Option<ConnectionKey>,
     worker: &'a mut Worker,
+    /// Delays from the first renewal of the lease on. They stay short, because only a connection can renew it.
     backoff: Backoff,
+    rejoin: &'a mut Rejoin,
 }
 
 impl<'a> Term<'a> {
-    pub(super) fn new(settings: &'a Settings, worker: &'a mut Worker) -> Self {
+    pub(super) fn new(settings: &'a Settings, worker: &'a mut Worker, rejoin: &'a mut Rejoin) -> Self {
         Self {
             settings,
             replica: format!("{}-{:08x}", std::process::id(), rand::random::<u32>()),
@@ -111,6 +120,7 @@ impl<'a> Term<'a> {
             key: None,
             worker,
             backoff: Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF),
+            rejoin,
         }
     }
 
@@ -136,7 +146,11 @@ impl<'a> Term<'a> {
                 End::Stopped => return Ok(()),
                 End::Fatal(error) => return Err(error),
             }
-            let delay = self.backoff.next_delay();
+            let delay = if self.guard.valid_until() > 0 {
+                self.backoff.next_delay()
+            } else {
+                self.rejoin.next_delay()
+            };
             if tokio::time::timeout(delay, self.stopped_without_lease())
                 .await
                 .is_ok()
@@ -157,6 +171,7 @@ impl<'a> Term<'a> {
         let mut description = self.settings.description.subscribe();
         let mut connection = Connection {
             socket,
+            opened_at: Instant::now(),
             awaits_welcome: false,
             answer_deadline: None,
             heartbeat_interval: self.guard.ttl_ms() / KEEPALIVES_PER_TTL,
@@ -198,12 +213,7 @@ impl<'a> Term<'a> {
         if self.guard.valid_until() > 0 {
             return std::future::pending().await;
         }
-        let _ = self
-            .settings
-            .is_stopping
-            .subscribe()
-            .wait_for(|is_stopping| *is_stopping)
-            .await;
+        self.settings.stop_requested().await;
     }
 
     async fn connect(&self, server: usize) -> Result<WebSocket, End> {
@@ -246,6 +256,7 @@ impl<'a> Term<'a> {
         self.check_guard()?;
         if !connection.awaits_welcome {
             connection.answer_deadline = None;
+            self.rejoin.answered_for(connection.opened_at.elapsed());
         }
         match message {
             Message::Text(text) => match ServerFrame::parse(&text) {
@@ -290,7 +301,6 @@ impl<'a> Term<'a> {
                 }
                 self.backoff.reset();
             }
-            ServerFrame::LeaseObserved(_) => self.backoff.reset(),
             ServerFrame::LeaseLost(_) if connection.has_released => return Err(End::Stopped),
             ServerFrame::LeaseLost(loss) => return Err(End::LeaseLost(loss.reason)),
             ServerFrame::LeaseRefused(refusal) => {

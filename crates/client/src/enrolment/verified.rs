@@ -11,7 +11,7 @@ use crate::Client;
 /// Time that each member has to present the CA.
 const CA_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A cluster whose CA has the hash in the token.
+/// A cluster with the CA that the token names.
 #[derive(derive_more::Debug)]
 #[debug("VerifiedCluster")]
 pub struct VerifiedCluster {

@@ -21,7 +21,7 @@ pub struct Ack {
     pub run: Option<u32>,
 }
 
-/// Payload of `describe`. A field that is present replaces what the agent has said before.
+/// Payload of `describe`. A field that is present replaces its former value.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Describe {
     /// Up to 64 labels. One that an operator has set keeps its value.

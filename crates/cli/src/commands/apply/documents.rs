@@ -110,7 +110,7 @@ fn is_wanted(entry: &Path) -> bool {
             .extension()
             .is_some_and(|own| own.eq_ignore_ascii_case(name))
     };
-    // Opening a pipe would wait for ever. A dangling link is reported.
+    // Opening a pipe would block. A dangling link is reported.
     (entry.is_file() || !entry.exists()) && ["yaml", "yml", "json"].into_iter().any(has_extension)
 }
 

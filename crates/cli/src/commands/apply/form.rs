@@ -1,4 +1,4 @@
-//! Parses the documents of kinds whose omitted fields keep their values. They have the form of a template: `kind`, `metadata.name`
+//! Parses the documents in which an omitted field keeps its value. They have the form of a template: `kind`, `metadata.name`
 //! and `spec`.
 //!
 //! Invariant: each key has an effect or is an error, which names its path.

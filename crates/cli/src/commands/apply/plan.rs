@@ -7,7 +7,7 @@ use futures::future::LocalBoxFuture;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
-/// Stands for a value that must not be printed.
+/// Placeholder for a value that must not be printed.
 pub(super) const HIDDEN: &str = "(hidden)";
 
 /// The result of a comparison.

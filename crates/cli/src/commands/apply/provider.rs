@@ -19,7 +19,7 @@ use super::{form, scalars};
 /// A secret of a provider.
 struct Secret {
     key: &'static str,
-    /// Key that stands for it in the output of `provider get`.
+    /// Key that replaces it in the output of `provider get`.
     flag: &'static str,
     /// Way to pass it.
     advice: &'static str,

@@ -30,7 +30,7 @@ pub(super) fn parse(document: Document) -> anyhow::Result<PatchQuota> {
     Ok(form::parse::<Manifest>(&mut document)?.spec)
 }
 
-/// Turns the limits at a JSON pointer into those of a request, in which `null` stands for the word `none`.
+/// Turns the limits at a JSON pointer into those of a request, in which `null` replaces the word `none`.
 pub(super) fn prepare(document: &mut Value, pointer: &str) -> anyhow::Result<()> {
     let limits = document.pointer_mut(pointer).and_then(Value::as_object_mut);
     for (name, limit) in limits.into_iter().flatten() {

@@ -4,11 +4,13 @@ use std::io::{self, IsTerminal as _, Write as _};
 use std::time::Duration;
 
 use regent_client::{Client, Page};
-use regent_types::json_text::JsonText;
+use regent_types::RolloutName;
+use regent_types::json_text::{self, JsonText};
 use regent_types::rollout::{
     CreateRollout, Rollout, RolloutAgent, RolloutAgentStatus, RolloutCounts, RolloutStatus,
 };
-use serde::Serialize;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
 
 use super::wait::{FIRST_WAIT, until_interrupted};
 use crate::Interrupted;
@@ -38,6 +40,13 @@ pub(super) const COLUMNS: [&str; 10] = [
 ];
 const AGENT_COLUMNS: [&str; 4] = ["AGENT", "STATUS", "COMMAND", "OUTCOME"];
 
+#[derive(Serialize, Deserialize)]
+struct WithAgents {
+    #[serde(flatten)]
+    rollout: Rollout,
+    agents: Vec<RolloutAgent>,
+}
+
 pub(super) fn row(rollout: &Rollout) -> Vec<String> {
     let counts = rollout.counts;
     vec![
@@ -54,24 +63,24 @@ pub(super) fn row(rollout: &Rollout) -> Vec<String> {
     ]
 }
 
-fn agent_row(agent: &RolloutAgent) -> Vec<String> {
+fn agent_row(text: &str) -> serde_json::Result<Vec<String>> {
+    let agent: RolloutAgent<IgnoredAny> = serde_json::from_str(text)?;
+    let result = json_text::member(text, "result").filter(|result| *result != "null");
     let outcome = if agent.trimmed {
         Some("(trimmed)".to_owned())
-    } else if agent.result.is_null() {
-        agent
-            .error
-            .as_ref()
-            .or(agent.reason.as_ref())
-            .map(|text| text.replace('\n', " | "))
+    } else if let Some(result) = result {
+        // Line breaks in JSON can only be white space.
+        let words: Vec<&str> = result.lines().map(str::trim).collect();
+        Some(shortened(&words.join(" ")))
     } else {
-        Some(shortened(&agent.result.to_string()))
+        agent.error.or(agent.reason).map(|text| text.replace('\n', " | "))
     };
-    vec![
+    Ok(vec![
         agent.agent_id.to_string(),
         agent.status.as_str().to_owned(),
         or_dash(agent.command_id.as_ref()),
         or_dash(outcome.as_ref()),
-    ]
+    ])
 }
 
 fn shortened(text: &str) -> String {
@@ -82,18 +91,16 @@ fn shortened(text: &str) -> String {
 }
 
 /// Prints a row for each agent, or one document with the rollout and its agents.
-pub(super) async fn show(client: &Client, rollout: &Rollout, format: Format) -> anyhow::Result<()> {
-    #[derive(Serialize)]
-    struct WithAgents<'a> {
-        #[serde(flatten)]
-        rollout: &'a Rollout,
-        agents: &'a [RolloutAgent],
-    }
-
-    let agents = &client.all_rollout_agents(&rollout.name, None).await?;
+pub(super) async fn show(client: &Client, name: &RolloutName, format: Format) -> anyhow::Result<()> {
+    let text = client.rollout_text(name).await?;
     match format {
-        Format::Json | Format::Yaml => output::document(format, &WithAgents { rollout, agents }),
-        Format::Table | Format::Name => output::records(format, agents, &AGENT_COLUMNS, agent_row),
+        Format::Json => Ok(output::json(&text)?),
+        Format::Yaml => output::document(format, &serde_json::from_str::<WithAgents>(&text)?),
+        Format::Table | Format::Name => {
+            let agents = json_text::elements(json_text::member(&text, "agents").unwrap_or_default());
+            let rows = agents.map(agent_row).collect::<Result<Vec<_>, _>>()?;
+            output::records(format, &rows, &AGENT_COLUMNS, Vec::clone)
+        }
     }
 }
 
@@ -124,7 +131,7 @@ pub(super) async fn wait(
         );
         return Err(Interrupted(advice).into());
     }
-    show(client, &rollout, format).await?;
+    show(client, name, format).await?;
     if rollout.status == RolloutStatus::Completed {
         if rollout.counts.skipped > 0 {
             output::note(&summary(&rollout));

@@ -23,7 +23,7 @@ impl Term<'_> {
         self.send(connection, &frame).await
     }
 
-    /// Starts, acknowledges or refuses the waiting commands whose time has come.
+    /// Starts, acknowledges or refuses the waiting commands that are due.
     pub(super) async fn answer_commands(&mut self, connection: &mut Connection) -> Result<(), End> {
         if connection.awaits_welcome || connection.has_released {
             return Ok(());

@@ -144,10 +144,8 @@ async fn service_user_has_no_password_and_sees_no_details_of_her_agents() {
 #[tokio::test]
 async fn reader_finds_the_holder_and_cannot_take_its_lease() {
     let node = Node::start().await;
-    let (owner, reader) = (
-        node.user("owner", "user").await,
-        node.user("reader", "user").await,
-    );
+    let owner = node.user("owner", "user").await;
+    let reader = node.user("reader", "user").await;
     node.put(
         "lease-prefixes/u",
         json!({ "users": ["owner"], "readers": ["reader"] }),

@@ -262,7 +262,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &RolloutName) -> Applied {
     Ok(Outcome::Done)
 }
 
-/// Removes an ended rollout. Its event also stands for its commands.
+/// Removes an ended rollout. Its commands get no events of their own.
 pub(crate) fn remove(txn: &mut Txn<'_>, rollout: &Rollout) {
     let recipients: Vec<_> = txn.state().recipients_of(rollout, None).cloned().collect();
     for recipient in recipients {

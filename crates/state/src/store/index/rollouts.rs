@@ -100,7 +100,8 @@ impl Rollouts {
 
     pub(super) fn change_agent(&mut self, old: Option<&Agent>, new: Option<&Agent>) {
         let available = |agent: &Agent| agent.unavailability().is_none().then(|| agent.id.clone());
-        let (before, after) = (old.and_then(available), new.and_then(available));
+        let before = old.and_then(available);
+        let after = new.and_then(available);
         let Some(Agent { id, .. }) = new.or(old) else {
             return;
         };
@@ -127,7 +128,8 @@ impl Rollouts {
         };
         let if_waiting =
             |recipient: &Recipient| (recipient.state.status() == Status::Waiting).then_some(*started);
-        let (before, after) = (old.and_then(if_waiting), new.and_then(if_waiting));
+        let before = old.and_then(if_waiting);
+        let after = new.and_then(if_waiting);
         change_in_map(&mut self.waiting, before, after, agent);
         if !self.available_agents.contains(agent) {
             change_in_map(&mut self.unavailable, before, after, agent);
