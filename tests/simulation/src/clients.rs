@@ -8,6 +8,7 @@ mod host_lease;
 pub mod http;
 pub mod leases;
 pub mod registers;
+pub mod rollouts;
 pub mod senders;
 pub mod sessions;
 pub mod watchdog;

@@ -4,6 +4,7 @@ mod availability;
 mod commands;
 mod exclusive;
 #[cfg(feature = "testing")]
+mod rollouts;
 mod stalled_leader;
 
 use std::fmt;

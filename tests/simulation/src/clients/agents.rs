@@ -720,7 +720,7 @@ pub(super) async fn connect(
 ) -> Option<Socket> {
     let mut client = Client::new(context.clone(), location.host, config.name());
     let mut body = json!({
-        "agentId": config.agent, "platform": "process",
+        "agentId": config.agent, "platform": "process", "labels": {"fleet": "all"},
         "capacity": {"maxSessions": 1_000, "cpu": "1000 cores", "memory": "4Ti"},
         "capabilities": {"runs": ["command", "image"]},
     });

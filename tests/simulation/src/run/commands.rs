@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use rand::rngs::StdRng;
@@ -12,10 +13,11 @@ use rand::{RngExt, SeedableRng};
 use regent_history::Violation;
 use regent_history::commands::{self, Claim, Record};
 use regent_state::State;
-use regent_state::record::{Command, CommandState};
+use regent_state::record::{Command, CommandState, Rollout};
+use regent_types::rollout::RolloutStatus;
 
 use super::{COMMANDS_TIMEOUT_MS, END_TIMEOUT_MS, Plan, Simulation};
-use crate::clients::{AGENT_MACHINES, CLIENT_MACHINES, senders};
+use crate::clients::{AGENT_MACHINES, CLIENT_MACHINES, rollouts, senders};
 use crate::fault_injector::FaultInjector;
 use crate::verdict;
 
@@ -37,6 +39,8 @@ impl Simulation {
                 senders::run(context, location, agent, rng)
             });
         }
+        let rng = StdRng::seed_from_u64(self.rng.random());
+        self.spawn_client(0, |context, location| rollouts::run(context, location, rng));
         for agent in 0..AGENT_MACHINES {
             self.start_agent(agent);
         }
@@ -52,10 +56,13 @@ impl Simulation {
         })?;
         self.context.stopping.store(true, Ordering::Relaxed);
         self.run_until("all senders have stopped", END_TIMEOUT_MS, |simulation| {
-            simulation.context.history().done == CLIENT_MACHINES
+            simulation.context.history().done == CLIENT_MACHINES + 1
         })?;
         let ended = self.run_until("all commands have ended", COMMANDS_TIMEOUT_MS, |simulation| {
-            (simulation.leader_state()).is_some_and(|state| state.open_commands() == 0)
+            simulation.leader_state().is_some_and(|state| {
+                let mut rollouts = state.rollouts().values();
+                state.open_commands() == 0 && rollouts.all(|rollout| rollout.is_settled())
+            })
         });
 
         // A command that starts again and again is the most likely cause of a queue that does not end.
@@ -66,6 +73,7 @@ impl Simulation {
             .collect();
         let history = self.context.history();
         commands::check(&records, &history.runs, &history.orderly_stops).and(ended)?;
+        super::rollouts::check(&state, &history.runs)?;
         verdict::check_history(&history, &self.agents, self.cluster.node(0))
     }
 
@@ -104,8 +112,13 @@ impl Simulation {
             *statuses.entry(command.state.as_str()).or_default() += 1;
         }
         let history = self.context.history();
-        let (runs, stops) = (history.runs.len(), history.orderly_stops.len());
-        format!(", commands {statuses:?}, {runs} starts of handlers, {stops} orderly stops")
+        let runs = history.runs.len();
+        let stops = history.orderly_stops.len();
+        let is_completed = |rollout: &&Arc<Rollout>| rollout.state.status() == RolloutStatus::Completed;
+        let rollouts = state.rollouts().values().filter(is_completed).count();
+        format!(
+            ", commands {statuses:?}, {runs} starts of handlers, {stops} orderly stops, {rollouts} completed rollouts"
+        )
     }
 }
 

@@ -52,6 +52,10 @@ fn records_of_commands_agree_with_their_handlers() {
             "no command is {status}: {output}"
         );
     }
+    assert!(
+        output.matches(" 0 completed rollouts").count() < 3,
+        "no rollout has completed: {output}"
+    );
 }
 
 /// Guarantees that a failed seed can be reproduced: all machines receive the same bytes again.
