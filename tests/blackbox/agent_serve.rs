@@ -189,6 +189,27 @@ async fn executable_files_are_actions() {
 
 #[tokio::test]
 #[ignore = "variation"]
+async fn cancel_after_the_end_of_an_action_leaves_its_result() {
+    let fleet = Fleet::start().await;
+    let _replica = fleet.serve();
+    // The step outlives the action, and sends the cancel while the agent ends it.
+    let cancel = format!(
+        "REGENT_TOKEN={} {} command cancel $REGENT_COMMAND_ID > /dev/null",
+        fleet.dev.file.admin_token,
+        regent_harness::regent()
+    );
+    let step = format!("trap '{cancel}' TERM; touch ready; while :; do sleep 0.05; done");
+    let script = format!("({step}) & until [ -e ready ]; do sleep 0.05; done; echo deployed");
+    fleet.action("deploy", &script);
+    let command = fleet.run("deploy").await;
+    assert_eq!(
+        json!([command["status"], command["result"]]),
+        json!(["completed", "deployed"])
+    );
+}
+
+#[tokio::test]
+#[ignore = "variation"]
 async fn rollout_shows_all_digits_of_payload_and_results() {
     let fleet = Fleet::start().await;
     fleet
@@ -444,7 +465,13 @@ async fn replicas_exchange_a_plain_join_token_once() {
     assert_eq!(token.permissions().mode() & 0o777, 0o600);
 
     fs::remove_file(file).unwrap();
-    let _later = Replica(serve("db-1").spawn().unwrap());
+    // `REGENT_TOKEN` has the token of another agent.
+    let _later = Replica(
+        fleet
+            .command("db-1 --actions actions --data data")
+            .spawn()
+            .unwrap(),
+    );
     run().await;
 }
 
@@ -460,6 +487,11 @@ async fn wrong_settings_end_the_agent_with_their_cause() {
             "cannot read the directory of actions missing",
         ),
         ("web --actions actions --label role", 2, "is not KEY=VALUE"),
+        (
+            "web --actions actions --label role=\t",
+            1,
+            "labels.role must have",
+        ),
         ("web --actions actions --lease-ttl 1ms", 2, "between 1s and 1h"),
         ("web --actions actions --join-token-file join", 2, "use --data"),
         (

@@ -295,12 +295,21 @@ async fn secrets_are_neither_shown_nor_lost() {
 async fn lists_admit_a_user_who_is_created_again() {
     let dev = Dev::single();
     applied(&dev, example("yaml"));
-    dev.api(0).delete("users/ci").await.ok(204);
-    let out = applied(&dev, example("yaml"));
-    assert!(out.contains("update agent web-1"), "{out}");
-    let token = dev.api(0).post("tokens", json!({ "user": "ci" })).await.ok(201);
-    let ci = dev.api(0).with_token(token["token"].as_str().unwrap());
-    ci.get("templates/sleeper").await.ok(200);
+    for was_interrupted in [false, true] {
+        dev.api(0).delete("users/ci").await.ok(204);
+        if was_interrupted {
+            dev.api(0)
+                .post("users", json!({ "username": "ci" }))
+                .await
+                .ok(201);
+        }
+        let out = applied(&dev, example("yaml"));
+        assert!(out.contains("update agent web-1"), "{out}");
+        let token = dev.api(0).post("tokens", json!({ "user": "ci" })).await.ok(201);
+        let ci = dev.api(0).with_token(token["token"].as_str().unwrap());
+        ci.get("templates/sleeper").await.ok(200);
+        ci.get("agents/web-1").await.ok(200);
+    }
 }
 
 #[test]

@@ -225,7 +225,7 @@ check_trust() {
 
   local run=("$DOCKER" run --rm --network "container:$node" --env "REGENT_TOKEN=$(cat ca/admin.token)")
   local client=("$1" whoami --url https://127.0.0.1:8000)
-  refuses UnknownIssuer "${run[@]}" "${client[@]}"
+  refuses 'no CA file is set' "${run[@]}" "${client[@]}"
   prints admin "${run[@]}" --volume "$PWD/ca/ca.pem:/etc/ssl/certs/own.pem:ro" "${client[@]}"
 }
 serves_or_ended() { $DOCKER exec "$1" regent whoami || [ "$($DOCKER inspect --format '{{.State.Running}}' "$1")" = false ]; }

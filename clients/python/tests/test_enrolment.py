@@ -60,7 +60,7 @@ def test_long_token_needs_no_settings_and_is_used_once(node: Node, tmp_path: Pat
     as_saved = f"\ufeff{token[:80]}\r\n  {token[80:]}\r\n"
     assert_is_agent(Client.enroll("long-1", as_saved, data=data), "long-1")
     modes = {file.name: stat.S_IMODE(file.stat().st_mode) for file in (data, *data.iterdir())}
-    assert modes == {"data": 0o700, "token": 0o600, "cluster-ca.pem": 0o600, "cluster-urls": 0o600}
+    assert modes == {"data": 0o700} | dict.fromkeys(["token", "token.lock", "cluster-ca.pem", "cluster-urls"], 0o600)
 
     assert_is_agent(Client.enroll("long-1", token, data=data), "long-1")
     assert_is_agent(Client.enroll("long-1", data=data), "long-1")
@@ -76,7 +76,14 @@ def test_plain_token_uses_the_settings(node: Node, tmp_path: Path, monkeypatch: 
     monkeypatch.setenv("REGENT_URL", node.url)
     for join_token in (f"{secret}\n", None):
         assert_is_agent(Client.enroll("plain", join_token, data=tmp_path, ca_file=node.ca), "plain")
-    assert [file.name for file in tmp_path.iterdir()] == ["token"]
+    assert {file.name for file in tmp_path.iterdir()} == {"token", "token.lock"}
+
+
+async def test_replicas_with_one_folder_use_the_token_once(node: Node, tmp_path: Path) -> None:
+    token = await asyncio.to_thread(node.admin.agents.create_join_token, "twins")
+    for client in await asyncio.gather(*(AsyncClient.enroll("twins", token, data=tmp_path) for _ in range(8))):
+        async with client:
+            assert (await client.agents.register("twins"))["agentId"] == "twins"
 
 
 def test_mistakes_do_not_use_up_the_token(node: Node, tmp_path: Path) -> None:

@@ -22,6 +22,7 @@ use std::time::Duration;
 use futures::{FutureExt as _, TryFutureExt as _};
 use regent_types::AgentId;
 pub use regent_types::frame::Describe;
+use regent_types::labels::{self, Invalid};
 use regent_types::lease::{MAX_TTL_MS, MIN_TTL_MS};
 use serde_json::Value;
 use tokio::sync::{Mutex, watch};
@@ -171,13 +172,18 @@ impl CustomAgent {
     /// Dropping the future ends the leadership without an orderly stop. A handler that still runs is invalidated.
     ///
     /// # Errors
-    /// Only errors that retries cannot solve: the token is invalid or belongs to another agent, the TTL is out of range, or the
+    /// Only errors that retries cannot solve: the token is invalid or belongs to another agent, the TTL or a label is out of range, or the
     /// agent is one that runs sessions.
     pub async fn run(&self) -> Result<(), Error> {
         let ttl = self.settings.ttl;
         if !(Duration::from_millis(MIN_TTL_MS)..=Duration::from_millis(MAX_TTL_MS)).contains(&ttl) {
             let error = format!("the TTL must be 1 s to 1 h, not {ttl:?}");
             return Err(Error::Configuration(error));
+        }
+        if let Some(labels) = &self.settings.description.borrow().labels
+            && let Err(Invalid { field, message }) = labels::check("labels", labels)
+        {
+            return Err(Error::Configuration(format!("{field} {message}")));
         }
         let mut worker = self.worker.lock().await;
         let mut members = MemberLearner::new(self.settings.client.clone(), self.settings.members.subscribe());

@@ -106,6 +106,9 @@ pub enum EnrolmentError {
 }
 
 impl Enrolment {
+    /// Name of the file with the agent's token in the data folder.
+    pub const TOKEN_FILE: &str = TOKEN;
+
     /// Creates an enrolment. The folder belongs to this agent, and its replicas on one machine can share it.
     pub fn new(agent: AgentId, data: impl Into<PathBuf>) -> Self {
         Self {

@@ -28,7 +28,7 @@ use regent_types::{AgentId, Cpu, Memory, Time, agent as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use crate::users::{allocated, names};
+use crate::users::{allocated, current_names};
 
 regent_node::list_query! {
     /// Query of `GET /agents`, without the labels.
@@ -393,8 +393,8 @@ fn view_for<'a>(
 pub(super) fn view<'a>(record: &'a record::Agent, state: &regent_state::State) -> api::Agent<JsonText<'a>> {
     let active = state.active_sessions(&record.id);
     let leading = record.leading();
-    let (allowed_users, allowed_groups) = names(record.allowed.as_deref());
-    let (users, groups) = names(record.senders.as_deref());
+    let (allowed_users, allowed_groups) = current_names(record.allowed.as_deref(), state);
+    let (users, groups) = current_names(record.senders.as_deref(), state);
     let keys = record.labels.keys().chain(record.own_labels.keys());
     let labels: record::Labels = keys
         .filter_map(|key| Some((key.clone(), record.label(key)?.clone())))

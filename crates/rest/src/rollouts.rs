@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::extract::State as Handle;
 use axum::http::StatusCode;
 use axum::response::Response;
-use regent_node::api::error::{Result, find};
+use regent_node::api::error::{ApiError, Result, find};
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
 use regent_node::api::paging::Keys;
 use regent_node::api::query::{Name, NoQuery, Query};
@@ -118,6 +118,10 @@ fn plan(body: api::CreateRollout, payload: &str) -> Result<RolloutPlan> {
     commands::check_action(&body.action, &payload, None)?;
     validate::labels("labels", &body.labels)?;
     validate::word("region", body.region.as_deref().unwrap_or_default())?;
+    // An unset variable of a script would select all agents without a region.
+    if body.region.as_deref() == Some("") {
+        return Err(ApiError::field("region", "must not be empty"));
+    }
     Ok(RolloutPlan {
         selector: AgentSelector {
             labels: body.labels,

@@ -290,6 +290,11 @@ pub(super) async fn delete(
 /// Converts a template without the values and the sizes that are not for the caller.
 fn view_for_caller(snapshot: &ReadView, record: &record::Template) -> Option<api::Template> {
     let mut shown = view(record, snapshot.may(Permission::ReadTemplateVariables))?;
+    if let Some(users) = &mut shown.manifest.spec.allowed_users
+        && let Some(allowed) = &record.settings.allowed
+    {
+        users.retain(|name| !allowed.excludes_namesake(name, snapshot.state()));
+    }
     if let Some(user) = snapshot
         .caller
         .user()

@@ -337,6 +337,16 @@ pub(super) fn names(audience: Option<&record::Audience>) -> (Vec<UserName>, Vec<
     (users.into_keys().collect(), groups.into_iter().collect())
 }
 
+/// Like [`names`], without those that would seem to admit a later user of that name.
+pub(super) fn current_names(
+    audience: Option<&record::Audience>,
+    state: &regent_state::State,
+) -> (Vec<UserName>, Vec<String>) {
+    let (mut users, groups) = names(audience);
+    users.retain(|name| !audience.is_some_and(|audience| audience.excludes_namesake(name, state)));
+    (users, groups)
+}
+
 pub(super) fn allocated(usage: record::Usage) -> AllocatedResources {
     AllocatedResources {
         sessions: usage.sessions,

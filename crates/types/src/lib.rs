@@ -21,6 +21,7 @@ pub mod id;
 pub mod image;
 pub mod json_text;
 pub mod keys;
+pub mod labels;
 pub mod lease;
 pub mod lenient;
 pub mod level;

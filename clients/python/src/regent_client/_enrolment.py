@@ -10,12 +10,13 @@ from pathlib import Path
 
 from . import _config, _join_token
 from ._config import JOIN_TOKEN_PREFIX, Config, StrPath, parse_urls
-from ._durable import staged, store
+from ._durable import locked, staged, store
 from ._transport import Transport, route
 from ._upkeep import Upkeep
 from .errors import ApiError, ConfigError, OutcomeUnknown, Unauthenticated
 
 TOKEN_FILE = "token"
+LOCK_FILE = "token.lock"
 # These two exist only after a long join token. The Rust client has the same files.
 URLS_FILE = "cluster-urls"
 CA_FILE = "cluster-ca.pem"
@@ -43,7 +44,10 @@ async def enroll(
         if not (folder / TOKEN_FILE).exists():
             join = await _prepare(folder, join_token, urls, files["ca"])
             config = _config.resolve(join.urls, join.token, None, **{**files, "ca": join.ca_file})
-            await _exchange(agent_id, folder, config, timeout)
+            # Another replica with this folder may be making the exchange.
+            async with locked(folder / LOCK_FILE):
+                if not (folder / TOKEN_FILE).exists():
+                    await _exchange(agent_id, folder, config, timeout)
         return _with_stored_cluster(folder, Login(urls, _stored_token(folder), files["ca"]))
     except OSError as error:
         raise ConfigError(f"cannot use the data folder {folder}: {error}") from error
@@ -81,9 +85,6 @@ async def _exchange(agent_id: str, folder: Path, config: Config, timeout: float)
             created = await transport.call("POST", route("agents", agent_id, "token"), once=True)
             store(folder / TOKEN_FILE, created["token"])
     except ApiError as error:
-        # Another replica with this folder has used the join token.
-        if (folder / TOKEN_FILE).exists():
-            return
         remedy = f"create a new one with `regent token create --join agent:{agent_id}`"
         if isinstance(error, Unauthenticated):
             raise ConfigError(f"the join token has expired, is used up, or is for another cluster: {remedy}") from error

@@ -38,6 +38,9 @@ pub(super) enum WatchdogEvent {
     /// The remaining validity of the lease was too short to start the program.
     #[display("late")]
     TooLate,
+    /// A signal was sent to the program, which had not ended.
+    #[display("signalled")]
+    Signalled,
     /// The program and all its descendants have ended.
     #[display("exited {code} {lease_ended}")]
     Exited {
@@ -70,6 +73,7 @@ impl FromStr for WatchdogEvent {
             ["started", pid] => Ok(Self::Started(parse(pid)?)),
             ["failed", errno] => Ok(Self::StartFailed(parse(errno)?)),
             ["late"] => Ok(Self::TooLate),
+            ["signalled"] => Ok(Self::Signalled),
             ["exited", code, lease_ended] => Ok(Self::Exited {
                 code: parse(code)?,
                 lease_ended: parse(lease_ended)?,
@@ -102,6 +106,7 @@ mod tests {
             WatchdogEvent::Started(7),
             WatchdogEvent::StartFailed(2),
             WatchdogEvent::TooLate,
+            WatchdogEvent::Signalled,
             WatchdogEvent::Exited {
                 code: 143,
                 lease_ended: true,

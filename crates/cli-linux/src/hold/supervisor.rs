@@ -96,6 +96,7 @@ pub(crate) struct Supervisor {
     valid_until: u64,
     lease_lost: bool,
     has_started: bool,
+    has_signalled: bool,
 }
 
 impl Supervisor {
@@ -123,6 +124,7 @@ impl Supervisor {
             valid_until: 0,
             lease_lost: false,
             has_started: false,
+            has_signalled: false,
         })
     }
 
@@ -145,6 +147,11 @@ impl Supervisor {
         self.has_started
     }
 
+    /// Returns true if a signal of the holder has reached the program.
+    pub(crate) fn has_signalled(&self) -> bool {
+        self.has_signalled
+    }
+
     /// Passes the holder's commands on until the watchdog reports the end. Returns `None` if it has ended or does not respond.
     async fn watch(&mut self, holder: &mut impl Holder) -> Option<Ending> {
         self.valid_until = holder.valid_until();
@@ -155,6 +162,10 @@ impl Supervisor {
                 biased;
                 line = self.events.next_line() => match line.ok()??.parse().ok()? {
                     WatchdogEvent::Started(pid) => self.program_started(pid).await,
+                    WatchdogEvent::Signalled => {
+                        self.has_signalled = true;
+                        Ok(())
+                    }
                     WatchdogEvent::StartFailed(errno) => {
                         self.has_started = false;
                         return Some(Ending::StartFailed(errno));

@@ -339,6 +339,7 @@ impl Watchdog {
                         && let Some(signal) = Signal::from_named_raw(number)
                     {
                         let _ = self.group.signal(signal);
+                        connection.send(WatchdogEvent::Signalled);
                     }
                 }
                 WatchdogCommand::TerminalOwner(group) => {

@@ -2,12 +2,14 @@
 
 use std::path::PathBuf;
 
+use regent_client::Enrolment;
 use regent_types::AgentId;
 use regent_types::duration::HumanDuration;
 use serde::{Deserialize, Serialize};
 
 use crate::agent::credentials::TokenFlag;
 use crate::global_options::GlobalOptions;
+use crate::join_token::JoinToken;
 use crate::settings::{Settings, load};
 
 const CONNECTION: &str = "Connection to the cluster";
@@ -109,9 +111,20 @@ impl ServeConfig {
         );
         let mut config = load(global.config.as_deref(), flags)?;
         flag.override_others(&mut config.token, &mut config.token_file);
+        // The variable may have an admin's token, which actions could read.
+        let is_join_token = config.token.as_deref().is_some_and(JoinToken::has_prefix);
+        if matches!(flag, TokenFlag::None) && !is_join_token && config.has_enrolment() {
+            config.token = None;
+        }
         if config.servers.is_none() {
             config.servers = global.urls()?.map(|urls| urls.join(","));
         }
         Ok(config)
+    }
+
+    /// Returns true if a join token, or the token that one has yielded, is there.
+    fn has_enrolment(&self) -> bool {
+        let mut files = self.data.iter().map(|data| data.join(Enrolment::TOKEN_FILE));
+        files.any(|file| file.exists()) || self.join_token_file.as_ref().is_some_and(|file| file.exists())
     }
 }

@@ -33,10 +33,11 @@ use crate::hold::supervisor::{Ending, Holder, Program, Supervisor};
 /// Time that an action has for its clean-up after a cancel or a timeout.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Variables that have the agent's token, or lead to it. A `regent` command in an action must not act as the agent.
-const OWN_VARIABLES: [&str; 4] = [
+const OWN_VARIABLES: [&str; 5] = [
     "REGENT_TOKEN",
     "REGENT_TOKEN_FILE",
     "REGENT_JOIN_TOKEN_FILE",
+    "REGENT_DATA",
     "REGENT_CONFIG",
 ];
 /// Size of one read from a pipe.
@@ -109,14 +110,19 @@ impl Executor {
         let capture = output.finish();
         // Without a report of the watchdog, the action may have been killed because of the lease.
         let has_lost_lease = ending.is_err() && boot_ms() >= holder.valid_until();
-        if holder.was_signalled() || has_lost_lease {
+        let was_stopped = match ending {
+            // A request to stop can arrive after the action has ended by itself.
+            Ok(Ending::Exited(_)) => supervisor.has_signalled(),
+            _ => holder.was_signalled(),
+        };
+        if was_stopped || has_lost_lease {
             command.give_up();
         }
         let summary = match ending? {
-            Ending::Exited(0) if !holder.was_signalled() => return Ok(capture.result()),
+            Ending::Exited(0) if !was_stopped => return Ok(capture.result()),
             Ending::Exited(code) => format!("the action exited with code {code}"),
             Ending::StartFailed(errno) => start_failure(errno),
-            Ending::LeaseLost if holder.was_signalled() => {
+            Ending::LeaseLost if was_stopped => {
                 "the action did not end after SIGTERM, and was killed".to_owned()
             }
             Ending::LeaseLost | Ending::NotRenewed | Ending::TooLate => {

@@ -17,10 +17,6 @@ use super::error::{ApiError, Result};
 const MAX_TAGS: usize = 32;
 /// Length of a tag in bytes.
 const MAX_TAG_BYTES: usize = 256;
-/// Labels per agent or placement.
-const MAX_LABELS: usize = 64;
-/// Length of a label's key or value, and of other short texts, in bytes.
-const MAX_TEXT_BYTES: usize = 256;
 /// Maximum duration: 366 days. Prevents overflows when times are added.
 const MAX_SPAN_MS: u64 = 366 * 86_400_000;
 /// Maximum CPU in thousandths of a core: a million cores. Prevents overflows when sessions are added up.
@@ -49,31 +45,12 @@ pub fn tags(tags: &[String]) -> Result<()> {
 
 /// Validates labels.
 pub fn labels(field: &str, labels: &BTreeMap<String, String>) -> Result<()> {
-    if labels.len() > MAX_LABELS {
-        return Err(ApiError::field(
-            field,
-            format!("must have at most {MAX_LABELS} entries"),
-        ));
-    }
-    for (key, value) in labels {
-        if key.is_empty() {
-            return Err(ApiError::field(field, "must not have an empty key"));
-        }
-        word(&format!("{field}.{key}"), key)?;
-        word(&format!("{field}.{key}"), value)?;
-    }
-    Ok(())
+    regent_types::labels::check(field, labels).map_err(|error| ApiError::field(error.field, error.message))
 }
 
 /// Validates a short text, which may be empty.
 pub fn word(field: &str, text: &str) -> Result<()> {
-    if text.len() > MAX_TEXT_BYTES || text.chars().any(char::is_control) {
-        return Err(ApiError::field(
-            field,
-            format!("must have at most {MAX_TEXT_BYTES} bytes and no control characters"),
-        ));
-    }
-    Ok(())
+    regent_types::labels::check_word(field, text).map_err(|error| ApiError::field(error.field, error.message))
 }
 
 /// Validates a duration and returns it in milliseconds.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use regent_client::Client;
 use regent_types::UserName;
 use regent_types::auth::{CreateUser, PatchQuota, Quota, Role};
@@ -115,7 +115,12 @@ pub(super) fn plan<'a>(
             client.patch_quota(&name, &limits).await?;
         }
         if let Some(groups) = groups {
-            client.set_groups(&name, groups.into_iter().collect()).await?;
+            let stored = client.set_groups(&name, groups.into_iter().collect()).await;
+            if is_new || changes_quota {
+                stored.context("the user was stored, but without its groups")?;
+            } else {
+                stored?;
+            }
         }
         // Last, because the user may be the caller.
         if changes_role && !is_new {

@@ -60,6 +60,7 @@ async fn invalid_rollout_names_its_field() {
     let _agent = web_agent(&node, "a").await;
     for (field, value) in [
         ("labels", json!({})),
+        ("region", json!("")),
         ("labels", json!({ "role": "db" })),
         ("action", json!("../x")),
         ("action", json!("wake_session")),

@@ -5,6 +5,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use regent_types::UserName;
+
 use crate::limits::{MAX_AUDIENCE, MAX_GROUP_NAME};
 use crate::outcome::Rejection;
 use crate::reactions;
@@ -23,6 +25,14 @@ impl Audience {
                 .or_else(|| *old?.users.get(name)?);
         }
         self
+    }
+
+    /// Returns true if its entry of this name means a deleted user, and another user has the name now.
+    pub fn excludes_namesake(&self, name: &UserName, state: &State) -> bool {
+        let listed = self.users.get(name).copied().flatten();
+        listed
+            .zip(state.user(name))
+            .is_some_and(|(id, user)| id != user.id)
     }
 
     /// Rejects too many entries and malformed groups. The arguments name the two fields in the request.
