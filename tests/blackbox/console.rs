@@ -9,10 +9,8 @@ async fn page_loads_only_embedded_files() {
     let api = dev.api(0);
     let page = api.get("/console/").await.is(200).text;
     assert!(page.starts_with("<!doctype html>"), "{page}");
-    for link in page
-        .split(['"', '\''])
-        .filter(|part| part.starts_with("/console/"))
-    {
+    for link in page.split(['"', '\'']).filter_map(|part| part.strip_prefix("./")) {
+        let link = &format!("/console/{link}");
         // Unknown paths are routes of the page.
         assert_ne!(api.get(link).await.is(200).text, page, "{link} is missing");
     }

@@ -69,6 +69,15 @@ async fn dev_leaves_no_processes_and_resumes_its_sessions() {
     .await;
 }
 
+#[tokio::test]
+#[ignore = "variation"]
+async fn dev_starts_again_after_its_agent_was_deleted() {
+    let dev = Dev::single();
+    dev.cli_output(&["agent", "delete", "dev"]);
+    let dev = Dev::start_in(dev.end(Signal::TERM), &["--nodes", "1"]);
+    running_sessions(&dev.client(), "sleep", 1).await;
+}
+
 /// Starts sessions of several templates. Returns all processes of the cluster.
 async fn start_sessions(dev: &Dev) -> BTreeSet<Process> {
     let client = dev.client();

@@ -236,7 +236,11 @@ async fn start(
             _ => AgentId::new(format!("{AGENT}-{number}"))?,
         };
         let token_file = folder.agent_token(agent.as_str());
-        if !token_file.exists() {
+        let was_deleted = client
+            .agent(&agent)
+            .await
+            .is_err_and(|error| error.code() == Some(regent_types::Code::AgentNotFound));
+        if was_deleted || !token_file.exists() {
             let register = RegisterAgent {
                 platform: args.runtime.as_str().to_owned(),
                 ..RegisterAgent::new(agent.clone())

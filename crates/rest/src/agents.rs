@@ -3,7 +3,7 @@
 //! Registering describes an agent. Only its connection makes it online, and registering never changes whether
 //! it is cordoned.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -19,22 +19,33 @@ use regent_node::api::{Api, registration, response, validate};
 use regent_node::auth::caller::AuthenticatedCaller;
 use regent_node::ids;
 use regent_node::request::{Committed, ReadRequest, ReadView, WriteRequest};
-use regent_state::operation::CreateToken;
+use regent_state::operation::{CreateToken, Removal};
 use regent_state::record::{self, AgentSelector, Scheduling, Subject};
 use regent_state::{Caller, Operation, Permission, Record as _, Request as Proposal};
 use regent_types::auth::ApiToken;
 use regent_types::json_text::JsonText;
-use regent_types::{AgentId, Cpu, Memory, Time, agent as api};
+use regent_types::{AgentId, Cpu, Memory, Revision, Time, agent as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use crate::users::{allocated, current_names};
+use crate::{search, unchanged};
 
 regent_node::list_query! {
     /// Query of `GET /agents`, without the labels.
     pub(super) struct ListAgents {
         /// Only agents of this region.
         region: Option<String>,
+        /// Only agents with this status.
+        #[param(inline)]
+        status: Option<api::AgentStatus>,
+        /// Only agents with this scheduling state.
+        #[param(inline)]
+        scheduling: Option<api::SchedulingState>,
+        /// Only the agents with these ids, separated by commas.
+        ids: Option<String>,
+        /// Only agents with this text in their id, platform or region, or in the key or value of a label.
+        search: Option<String>,
     }
 }
 
@@ -51,10 +62,16 @@ pub(super) async fn list(request: ReadRequest, RawQuery(query): RawQuery) -> Res
         labels: parse_labels(&labels)?,
         region: query.region.clone(),
     };
+    let ids: Option<HashSet<&str>> = query.ids.as_ref().map(|ids| ids.split(',').collect());
     let page = query.page("agents")?;
     let snapshot = request.view(query.read()).await?;
     let own = |agent: &&Arc<record::Agent>| {
-        selector.matches(agent) && snapshot.may(Permission::ReadAgent(&agent.id))
+        selector.matches(agent)
+            && query.status.is_none_or(|wanted| wanted == status(agent))
+            && query.scheduling.is_none_or(|wanted| wanted == scheduling(agent))
+            && ids.as_ref().is_none_or(|ids| ids.contains(agent.id.as_str()))
+            && search::matches(query.search.as_deref(), searched_texts(agent))
+            && snapshot.may(Permission::ReadAgent(&agent.id))
     };
     let agents = snapshot.state().agents();
     let records = |keys: Keys<'_>| agents.range::<_, str>(keys).map(|(_, agent)| agent).filter(own);
@@ -71,6 +88,14 @@ pub(super) async fn list(request: ReadRequest, RawQuery(query): RawQuery) -> Res
         next_cursor,
     };
     Ok(snapshot.json(&body))
+}
+
+fn searched_texts(agent: &record::Agent) -> impl Iterator<Item = &str> {
+    let labels = agent.labels.iter().chain(agent.own_labels.iter());
+    let labels = labels.flat_map(|(key, value)| [key.as_str(), value]);
+    [agent.id.as_str(), &agent.platform, &agent.region]
+        .into_iter()
+        .chain(labels)
 }
 
 fn parse_labels(pairs: &[String]) -> Result<record::Labels> {
@@ -139,12 +164,15 @@ pub(super) async fn register(_: NoQuery, request: WriteRequest) -> Result<Respon
 
 /// Query of `DELETE /agents/{id}`.
 #[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct DeleteAgent {
     /// Remove the agent even if it has sessions; they become `lost`, or move if they have `onHostLost: replace`.
     #[serde(default)]
     force: bool,
+    /// Answer 412 if the agent or one of its live sessions has changed after this revision, such as the `X-Regent-Index` of a read.
+    #[param(value_type = Option<u64>)]
+    unchanged_since: Option<Revision>,
 }
 
 /// Remove an agent
@@ -159,12 +187,13 @@ pub(super) async fn delete(
     Query(query): Query<DeleteAgent>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let done = request
-        .propose_to_its_end(Operation::DeleteAgent {
-            id,
-            force: query.force,
-        })
-        .await?;
+    let force = query.force;
+    let done = unchanged::propose(
+        &request,
+        Removal::DeleteAgent { id, force },
+        query.unchanged_since,
+    )
+    .await?;
     agent_reply(&request, &done)
 }
 
@@ -219,6 +248,9 @@ pub(super) struct LostQuery {
     /// not.
     #[serde(default)]
     powered_off: bool,
+    /// Answer 412 if the agent or one of its live sessions has changed after this revision, such as the `X-Regent-Index` of a read.
+    #[param(value_type = Option<u64>)]
+    unchanged_since: Option<Revision>,
 }
 
 /// Declare an agent lost
@@ -232,12 +264,12 @@ pub(super) struct LostQuery {
     responses((status = 200, description = "The agent", body = api::Agent), WriteProblems))]
 pub(super) async fn lost(
     Name(id): Name<AgentId>,
-    Query(LostQuery { powered_off }): Query<LostQuery>,
+    Query(query): Query<LostQuery>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let done = request
-        .propose_to_its_end(Operation::DeclareAgentLost { id, powered_off })
-        .await?;
+    let powered_off = query.powered_off;
+    let removal = Removal::DeclareAgentLost { id, powered_off };
+    let done = unchanged::propose(&request, removal, query.unchanged_since).await?;
     agent_reply(&request, &done)
 }
 
@@ -390,6 +422,22 @@ fn view_for<'a>(
 }
 
 /// Converts an agent. `state` provides the agent's sessions.
+fn status(record: &record::Agent) -> api::AgentStatus {
+    if record.is_online() {
+        api::AgentStatus::Online
+    } else {
+        api::AgentStatus::Offline
+    }
+}
+
+fn scheduling(record: &record::Agent) -> api::SchedulingState {
+    match record.scheduling {
+        Scheduling::Eligible => api::SchedulingState::Eligible,
+        Scheduling::Cordoned => api::SchedulingState::Cordoned,
+        Scheduling::Draining { .. } => api::SchedulingState::Draining,
+    }
+}
+
 pub(super) fn view<'a>(record: &'a record::Agent, state: &regent_state::State) -> api::Agent<JsonText<'a>> {
     let active = state.active_sessions(&record.id);
     let leading = record.leading();
@@ -408,16 +456,8 @@ pub(super) fn view<'a>(record: &'a record::Agent, state: &regent_state::State) -
         platform: record.platform.clone(),
         isolation: isolation(record),
         region: record.region.clone(),
-        status: if record.is_online() {
-            api::AgentStatus::Online
-        } else {
-            api::AgentStatus::Offline
-        },
-        scheduling: match record.scheduling {
-            Scheduling::Eligible => api::SchedulingState::Eligible,
-            Scheduling::Cordoned => api::SchedulingState::Cordoned,
-            Scheduling::Draining { .. } => api::SchedulingState::Draining,
-        },
+        status: status(record),
+        scheduling: scheduling(record),
         problem: record.problem().map(str::to_owned),
         capacity: api::Capacity {
             max_sessions: record.capacity.max_sessions,

@@ -26,6 +26,7 @@ use regent_types::{AgentId, CommandId, Revision, RolloutName, SessionName, Time}
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use crate::search;
 use crate::wait::Wait;
 
 regent_node::list_query! {
@@ -40,6 +41,18 @@ regent_node::list_query! {
         /// Only commands with this status.
         #[param(inline)]
         status: Option<CommandStatus>,
+        /// Only commands that have not ended, or with `false` only those that have.
+        open: Option<bool>,
+        /// Only commands that can be retried by themselves, or with `false` only the others.
+        retryable: Option<bool>,
+        /// Only commands with this text in their id, action, agent, session, sender or rollout.
+        search: Option<String>,
+        /// List the newest first.
+        #[serde(default)]
+        newest: bool,
+        /// Set each `payload` and `result` to `null`.
+        #[serde(default)]
+        brief: bool,
     }
 }
 
@@ -62,29 +75,81 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
                 .as_ref()
                 .is_none_or(|name| command.rollout() == Some(name))
             && query.status.is_none_or(|status| command.state.status() == status)
+            && query.open.is_none_or(|open| open != command.state.is_final())
+            && query
+                .retryable
+                .is_none_or(|wanted| wanted == is_retryable(state, command))
+            && search::matches(query.search.as_deref(), searched_texts(command))
     };
-    let after = page.after(parse_seq)?.unwrap_or_default();
-    let records: Box<dyn Iterator<Item = &Arc<record::Command>>> = match &query.session {
-        Some(session) => Box::new(
-            state
-                .commands_named(session)
-                .filter(|command| command.seq > after),
-        ),
-        None => Box::new(state.commands_after(after)),
-    };
+    let records = in_order(state, &query, page.after(parse_seq)?);
     let records = |_: Keys<'_>| records.filter(matches_query);
     let key = |command: &&Arc<record::Command>| format!("{:020}.{:010}", command.seq.0.0, command.seq.1);
-    let bytes =
-        |command: &&Arc<record::Command>| command.text_bytes().max(state.payload_of(command).len()) as u64;
+    let bytes = |command: &&Arc<record::Command>| {
+        let texts = command.text_bytes().max(state.payload_of(command).len());
+        if query.brief { 0 } else { texts as u64 }
+    };
     let (records, total, next_cursor) = page.take(None, records, key, bytes);
+    let views = records.into_iter().map(|command| current_view(command, state));
+    let mut commands: Vec<_> = views.collect();
+    if query.brief {
+        for command in &mut commands {
+            command.payload = JsonText::default();
+            command.result = JsonText::default();
+        }
+    }
     Ok(snapshot.json(&api::CommandList {
-        commands: records
-            .into_iter()
-            .map(|command| current_view(command, state))
-            .collect(),
+        commands,
         total,
         next_cursor,
     }))
+}
+
+/// Returns the commands that follow the last one of the previous page.
+fn in_order<'a>(
+    state: &'a State,
+    query: &'a ListCommands,
+    last: Option<(Revision, u32)>,
+) -> Box<dyn Iterator<Item = &'a Arc<record::Command>> + 'a> {
+    let after = last.unwrap_or_default();
+    let before = last.unwrap_or((Revision(u64::MAX), 0));
+    match &query.session {
+        None if query.newest => Box::new(state.commands_before(before)),
+        None => Box::new(state.commands_after(after)),
+        Some(session) if query.newest => {
+            let earlier = state
+                .commands_named(session)
+                .filter(|command| command.seq < before);
+            Box::new(Vec::from_iter(earlier).into_iter().rev())
+        }
+        Some(session) => Box::new(
+            state
+                .commands_named(session)
+                .filter(move |command| command.seq > after),
+        ),
+    }
+}
+
+/// Ignores what can change by itself, such as a full queue.
+fn is_retryable(state: &State, command: &record::Command) -> bool {
+    command.state.is_final()
+        && command.state.status() != CommandStatus::Completed
+        && command.rollout().is_none()
+        && !command.is_trimmed()
+        && state.agent(&command.agent).is_some()
+}
+
+fn searched_texts(command: &record::Command) -> impl Iterator<Item = &str> {
+    let optional = [
+        command.session.as_ref().map(SessionName::as_str),
+        command.custom().map(|custom| custom.sender.as_str()),
+        command.rollout().map(RolloutName::as_str),
+    ];
+    let required = [
+        command.id.as_str(),
+        command.action.as_str(),
+        command.agent.as_str(),
+    ];
+    required.into_iter().chain(optional.into_iter().flatten())
 }
 
 fn parse_seq(key: &str) -> Option<(Revision, u32)> {

@@ -24,6 +24,8 @@ use crate::handles::Handles;
 
 /// Path of the console.
 const BASE: &str = "/console/";
+/// The same from `/` or `/console`. All addresses are relative, because a proxy may serve the node below a path.
+const RELATIVE_BASE: &str = "console/";
 /// Page that also serves all paths that are not files, such as `/console/sessions/NAME`.
 const PAGE: &str = "index.html";
 /// Folder of the files with a hash of their content in their name.
@@ -33,7 +35,7 @@ const HASHED: &str = "assets/";
 pub(super) fn routes() -> Router<Handles> {
     Router::new()
         .route("/", any(root))
-        .route("/console", get(|| async { Redirect::permanent(BASE) }))
+        .route("/console", get(|| async { Redirect::permanent(RELATIVE_BASE) }))
         .route(BASE, get(file))
         .route("/console/{*path}", get(file))
 }
@@ -43,7 +45,7 @@ async fn root(request: Request) -> Response {
     let accept = request.headers().get(header::ACCEPT);
     let accepts_page = accept.is_some_and(|accept| accept.as_bytes().starts_with(b"text/html"));
     if request.method() == Method::GET && accepts_page {
-        Redirect::temporary(BASE).into_response()
+        Redirect::temporary(RELATIVE_BASE).into_response()
     } else {
         no_route().await.into_response()
     }
@@ -66,6 +68,8 @@ async fn file(State(api): State<Api>, request: Request) -> Result<Response> {
         .any(|known| known.to_str().is_ok_and(|known| known.contains(&tag)));
     let mut response = if is_current {
         StatusCode::NOT_MODIFIED.into_response()
+    } else if *path == PAGE {
+        page_for(requested, content)?.into_response()
     } else {
         body(content, request.headers())?
     };
@@ -109,11 +113,21 @@ fn body(content: &'static [u8], request: &HeaderMap) -> Result<Response> {
         let encoding = [(header::CONTENT_ENCODING, "gzip")];
         return Ok((encoding, Body::from(content)).into_response());
     }
+    Ok(Body::from(unpack(content)?).into_response())
+}
+
+/// Returns the page, with its addresses relative to the requested path.
+fn page_for(requested: &str, content: &[u8]) -> Result<String> {
+    let up = "../".repeat(requested.matches('/').count());
+    Ok(String::from_utf8_lossy(&unpack(content)?).replace("=\"./", &format!("=\"./{up}")))
+}
+
+fn unpack(content: &[u8]) -> Result<Vec<u8>> {
     let mut plain = Vec::new();
     flate2::read::GzDecoder::new(content)
         .read_to_end(&mut plain)
         .map_err(|_| ApiError::internal("the file is damaged in this build of Regent"))?;
-    Ok(Body::from(plain).into_response())
+    Ok(plain)
 }
 
 fn content_type(path: &str) -> &'static str {

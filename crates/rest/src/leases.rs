@@ -15,7 +15,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result};
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
-use regent_node::api::paging::{Keys, PageQuery};
+use regent_node::api::paging::Keys;
 use regent_node::api::query::{Name, NoQuery, Query, Read};
 use regent_node::api::response;
 use regent_node::ids;
@@ -23,10 +23,13 @@ use regent_node::leases::keepalive::{KeepaliveBatcher, KeepaliveError};
 use regent_node::leases::waiters::{AcquireOutcome, AcquireRequest, LeaseWaiters};
 use regent_node::request::{ReadRequest, ReadView, WriteRequest};
 use regent_raft::ReadError;
+use regent_state::operation::Removal;
 use regent_state::{Operation, Permission, Record as _, Rejection, State, record};
 use regent_types::{Code, FencingToken, LeaseName, Principal, Revision, lease as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
+
+use crate::{search, unchanged};
 
 /// Maximum length of a holder's description, in characters.
 const MAX_HOLDER_CHARS: usize = 200;
@@ -35,17 +38,34 @@ const MAX_REASON_CHARS: usize = 200;
 /// Candidates per lease in a list. A request for one lease returns all.
 const LISTED_CANDIDATES: usize = 10;
 
+regent_node::list_query! {
+    /// Query of `GET /leases`.
+    pub(super) struct ListLeases {
+        /// Only leases with this text in their name, or in the holder or owner of their grant or of a candidate.
+        search: Option<String>,
+    }
+}
+
 /// List leases
 ///
 /// Returns the leases that are currently held, sorted by lease name. Users and agents see only their own;
 /// operators see all. Each lease shows the first ten waiting candidates.
 #[utoipa::path(get, path = "/api/v1/leases", tag = "leases", operation_id = "listLeases",
-    params(PageQuery),
+    params(ListLeases),
     responses((status = 200, description = "One page", body = api::LeaseList), ReadProblems))]
-pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
+pub(super) async fn list(request: ReadRequest, Query(query): Query<ListLeases>) -> Result<Response> {
     let page = query.page("leases")?;
     let snapshot = request.view(query.read()).await?;
-    let own = |lease: &&Arc<record::Lease>| snapshot.may(Permission::ReadLease(lease));
+    let is_found = |holder: &str, owner: &Principal| {
+        search::matches(query.search.as_deref(), [holder, &owner.to_string()])
+    };
+    let own = |lease: &&Arc<record::Lease>| {
+        let mut candidates = snapshot.state().queue_of(&lease.name);
+        snapshot.may(Permission::ReadLease(lease))
+            && (search::matches(query.search.as_deref(), [lease.name.as_str()])
+                || is_found(&lease.holder, &lease.owner)
+                || candidates.any(|candidate| is_found(&candidate.holder, &candidate.owner)))
+    };
     let leases = snapshot.state().leases();
     let records = |keys: Keys<'_>| leases.range::<_, str>(keys).map(|(_, lease)| lease).filter(own);
     let bytes = |lease: &&Arc<record::Lease>| {
@@ -319,7 +339,7 @@ pub(super) async fn verify(
 
 /// Query of `DELETE /leases/{name}`.
 #[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct ForceRelease {
     /// Reason to record in the event, up to 200 characters.
@@ -327,6 +347,9 @@ pub(super) struct ForceRelease {
     /// Promote the next candidate immediately, although the holder may act until its TTL is over.
     #[serde(default)]
     now: bool,
+    /// Answer 412 if the lease was granted after this revision, such as the `X-Regent-Index` of a read.
+    #[param(value_type = Option<u64>)]
+    unchanged_since: Option<Revision>,
 }
 
 /// Force-release a lease
@@ -339,22 +362,22 @@ pub(super) struct ForceRelease {
     responses((status = 200, description = "The lease that was taken from its holder", body = api::Lease), WriteProblems))]
 pub(super) async fn force_release(
     Name(name): Name<LeaseName>,
-    Query(ForceRelease { reason, now }): Query<ForceRelease>,
+    Query(query): Query<ForceRelease>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let reason = reason.unwrap_or_default();
+    let reason = query.reason.unwrap_or_default();
     if reason.chars().count() > MAX_REASON_CHARS || reason.chars().any(char::is_control) {
         return Err(ApiError::field(
             "reason",
             format!("must have at most {MAX_REASON_CHARS} characters and no control characters"),
         ));
     }
-    let operation = if now {
-        Operation::ForceReleaseLease { name, reason }
+    let removal = if query.now {
+        Removal::ForceReleaseLease { name, reason }
     } else {
-        Operation::RevokeLease { name, reason }
+        Removal::RevokeLease { name, reason }
     };
-    let done = request.propose(operation).await?;
+    let done = unchanged::propose(&request, removal, query.unchanged_since).await?;
     let lease = done.record::<record::Lease>()?;
     Ok(done.json(&view(lease, None, [])))
 }

@@ -29,12 +29,14 @@ mod observe;
 mod providers;
 mod rollouts;
 mod router;
+mod search;
 mod secrets;
 mod sessions;
 mod sign_in;
 pub mod status;
 mod templates;
 mod tokens;
+mod unchanged;
 mod users;
 mod wait;
 
@@ -136,7 +138,7 @@ fn routes() -> OpenApiRouter<Handles> {
         .routes(routes!(secrets::list))
         .routes(routes!(secrets::set, secrets::delete))
         .routes(routes!(users::list, users::create))
-        .routes(routes!(users::delete))
+        .routes(routes!(users::patch, users::delete))
         .routes(routes!(users::set_password))
         .routes(routes!(users::set_quota, users::patch_quota))
         .routes(routes!(users::set_role))

@@ -26,6 +26,7 @@ use regent_types::{AgentId, RolloutName, Time};
 use tokio::time::Instant;
 
 use crate::commands::{self, GetQuery, SendQuery};
+use crate::search;
 use crate::wait::Wait;
 
 /// Time for which a rollout waits for unavailable agents, unless its sender sets another.
@@ -37,6 +38,11 @@ regent_node::list_query! {
         /// Only rollouts with this status.
         #[param(inline)]
         status: Option<RolloutStatus>,
+        /// Only rollouts with this text in their name, action or sender.
+        search: Option<String>,
+        /// List the newest first.
+        #[serde(default)]
+        newest: bool,
     }
 }
 
@@ -53,9 +59,22 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListRollouts>
     let matches_query = |rollout: &&Arc<record::Rollout>| {
         snapshot.may(Permission::UseRollout(rollout))
             && query.status.is_none_or(|status| rollout.state.status() == status)
+            && search::matches(
+                query.search.as_deref(),
+                [
+                    rollout.name.as_str(),
+                    &rollout.plan.action,
+                    rollout.sender.as_str(),
+                ],
+            )
     };
-    let after = page.after(|key| key.parse().ok())?.unwrap_or_default();
-    let records = |_: Keys<'_>| state.rollouts_after(after).filter(matches_query);
+    let last = page.after(|key| key.parse().ok())?;
+    let in_order: Box<dyn Iterator<Item = &Arc<record::Rollout>>> = if query.newest {
+        Box::new(state.rollouts_before(last.unwrap_or(regent_types::Revision(u64::MAX))))
+    } else {
+        Box::new(state.rollouts_after(last.unwrap_or_default()))
+    };
+    let records = |_: Keys<'_>| in_order.filter(matches_query);
     let (records, total, next_cursor) =
         page.take(None, records, |rollout| rollout.started.to_string(), |_| 0);
     let without_payload = |rollout: &Arc<record::Rollout>| api::Rollout {

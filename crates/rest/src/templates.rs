@@ -15,16 +15,18 @@ pub(super) mod variables;
 
 use std::sync::Arc;
 
+use crate::unchanged::{self, Unchanged};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result};
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
 use regent_node::api::paging::{Keys, PageQuery};
-use regent_node::api::query::{Name, NoQuery, Query, Read};
+use regent_node::api::query::{Name, Query, Read};
 use regent_node::api::{response, validate};
 use regent_node::auth::caller::AuthenticatedCaller;
 use regent_node::request::{ReadRequest, ReadView, WriteRequest};
 use regent_state::operation::PutTemplate;
+use regent_state::operation::Removal;
 use regent_state::record::{self, Timestamp};
 use regent_state::{Operation, Permission, RecordKind, Rejection, State};
 use regent_types::session::WhenFull;
@@ -276,14 +278,14 @@ async fn put_manifest(
 ///
 /// Existing sessions keep their copy of the manifest. Requires the role operator.
 #[utoipa::path(delete, path = "/api/v1/templates/{name}", tag = "templates", operation_id = "deleteTemplate",
-    params(("name" = TemplateName, Path, description = "Template name")),
+    params(("name" = TemplateName, Path, description = "Template name"), Unchanged),
     responses((status = 204, description = "The template was deleted"), WriteProblems))]
 pub(super) async fn delete(
     Name(name): Name<TemplateName>,
-    _: NoQuery,
+    Query(query): Query<Unchanged>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let done = request.propose(Operation::DeleteTemplate { name }).await?;
+    let done = unchanged::propose(&request, Removal::DeleteTemplate { name }, query.unchanged_since).await?;
     Ok(response::no_content(done.revision))
 }
 

@@ -6,35 +6,49 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result, find};
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
-use regent_node::api::paging::{Keys, PageQuery};
+use regent_node::api::paging::Keys;
 use regent_node::api::query::{Name, NoQuery, Query, Read};
 use regent_node::api::{response, validate};
 use regent_node::auth::login_limiter::LOGIN_LIMITER;
 use regent_node::auth::passwords;
 use regent_node::request::{Committed, ReadRequest, WriteRequest};
-use regent_state::operation::CreateUser;
+use regent_state::operation::{ChangeQuota, ChangeUser, CreateUser, Removal};
 use regent_state::record::{self, Role};
 use regent_state::{Operation, Permission, Record as _};
 use regent_types::agent::AllocatedResources;
 use regent_types::{Cpu, Memory, Principal, UserName, auth as api};
 
+use crate::search;
+use crate::unchanged::{self, Unchanged};
+
 /// Password length in characters. The maximum bounds the work of hashing.
 const PASSWORD_CHARS: std::ops::RangeInclusive<usize> = 8..=256;
+
+regent_node::list_query! {
+    /// Query of `GET /users`.
+    pub(super) struct ListUsers {
+        /// Only users with this text in their name, role, display name, provider or a group.
+        search: Option<String>,
+    }
+}
 
 /// List users
 ///
 /// Sorted by user name. Admins see all users; others see only themselves.
 #[utoipa::path(get, path = "/api/v1/users", tag = "users", operation_id = "listUsers",
-    params(PageQuery),
+    params(ListUsers),
     responses((status = 200, description = "One page", body = api::UserList), ReadProblems))]
-pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -> Result<Response> {
+pub(super) async fn list(request: ReadRequest, Query(query): Query<ListUsers>) -> Result<Response> {
     let page = query.page("users")?;
     let snapshot = request.view(query.read()).await?;
     snapshot.caller.user()?;
     let users = snapshot.state().users();
     let records = |keys: Keys<'_>| {
         let found = users.range::<_, str>(keys).map(|(_, user)| user);
-        found.filter(|user| snapshot.may(Permission::ReadUser(&user.name)))
+        found.filter(|user| {
+            snapshot.may(Permission::ReadUser(&user.name))
+                && search::matches(query.search.as_deref(), searched_texts(user))
+        })
     };
     let (records, total, next_cursor) =
         page.take(None, records, |user| user.name.to_string(), |user| user.memory());
@@ -47,6 +61,18 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<PageQuery>) -
         total,
         next_cursor,
     }))
+}
+
+fn searched_texts(user: &record::User) -> impl Iterator<Item = &str> {
+    let of_account = user.account.iter().flat_map(|account| {
+        [
+            account.provider.as_str(),
+            account.display_name.as_deref().unwrap_or_default(),
+        ]
+    });
+    let own = [user.name.as_str(), user.role.as_str()].into_iter();
+    own.chain(of_account)
+        .chain(user.groups.iter().map(String::as_str))
 }
 
 /// Create a user
@@ -84,17 +110,54 @@ pub(super) async fn create(_: NoQuery, request: WriteRequest) -> Result<Response
 
 /// Delete a user
 ///
-/// Revokes the user's tokens, releases their leases and terminates their sessions. Requires the role admin.
+/// Revokes the user's tokens, releases their leases and terminates their sessions. `unchangedSince` also covers those. Requires the role admin.
 #[utoipa::path(delete, path = "/api/v1/users/{name}", tag = "users", operation_id = "deleteUser",
-    params(("name" = UserName, Path, description = "User name")),
+    params(("name" = UserName, Path, description = "User name"), Unchanged),
     responses((status = 204, description = "The user was deleted"), WriteProblems))]
 pub(super) async fn delete(
     Name(name): Name<UserName>,
-    _: NoQuery,
+    Query(query): Query<Unchanged>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let done = request.propose(Operation::DeleteUser { name }).await?;
+    let done = unchanged::propose(&request, Removal::DeleteUser { name }, query.unchanged_since).await?;
     Ok(response::no_content(done.revision))
+}
+
+/// Change a user
+///
+/// Changes the role, limits of the quota, and the password together, or nothing. Each has the effects of its own request. Missing fields
+/// keep their values. Requires the role admin.
+#[utoipa::path(patch, path = "/api/v1/users/{name}", tag = "users", operation_id = "updateUser",
+    request_body = api::PatchUser,
+    params(("name" = UserName, Path, description = "User name"), Unchanged),
+    responses((status = 200, description = "The user", body = api::User), WriteProblems))]
+pub(super) async fn patch(
+    Name(name): Name<UserName>,
+    Query(query): Query<Unchanged>,
+    request: WriteRequest,
+) -> Result<Response> {
+    request.authorize(Permission::SetRoleOrGroups)?;
+    let body: api::PatchUser = request.json()?;
+    let mut operation = ChangeUser {
+        name,
+        unchanged_since: query.unchanged_since,
+        role: body.role.map(validate::role).transpose()?,
+        quota: body
+            .quota
+            .map(|patch| quota_change("quota.", None, patch))
+            .transpose()?,
+        password_hash: None,
+    };
+    if let Some(password) = body.password {
+        if request.caller.principal == Principal::User(operation.name.clone()) {
+            let message =
+                "is your own; change it with PUT /users/{name}/password, which asks for the current one";
+            return Err(ApiError::field("password", message));
+        }
+        check_password(&password)?;
+        operation.password_hash = Some(passwords::hash(&request.caller.principal, password).await?);
+    }
+    user_reply(&request.propose(Operation::ChangeUser(operation)).await?)
 }
 
 /// Change a password
@@ -175,7 +238,8 @@ pub(super) async fn set_default_quota(_: NoQuery, request: WriteRequest) -> Resu
     responses((status = 204, description = "The quota was changed"), WriteProblems))]
 pub(super) async fn patch_default_quota(_: NoQuery, request: WriteRequest) -> Result<Response> {
     request.authorize(Permission::ManageCluster)?;
-    let done = request.propose(quota_change(None, request.json()?)?).await?;
+    let change = quota_change("", None, request.json()?)?;
+    let done = request.propose(Operation::ChangeQuota(change)).await?;
     Ok(response::no_content(done.revision))
 }
 
@@ -192,23 +256,21 @@ pub(super) async fn patch_quota(
     request: WriteRequest,
 ) -> Result<Response> {
     request.authorize(Permission::SetQuota)?;
-    user_reply(
-        &request
-            .propose(quota_change(Some(name), request.json()?)?)
-            .await?,
-    )
+    let change = quota_change("", Some(name), request.json()?)?;
+    user_reply(&request.propose(Operation::ChangeQuota(change)).await?)
 }
 
-fn quota_change(user: Option<UserName>, patch: api::PatchQuota) -> Result<Operation> {
-    let named = validate::quota("", &patch.applied_to(api::Quota::default()))?;
-    Ok(Operation::ChangeQuota(regent_state::operation::ChangeQuota {
+/// `prefix` precedes the names of fields in errors.
+fn quota_change(prefix: &str, user: Option<UserName>, patch: api::PatchQuota) -> Result<ChangeQuota> {
+    let named = validate::quota(prefix, &patch.applied_to(api::Quota::default()))?;
+    Ok(ChangeQuota {
         user,
         sessions: patch.sessions.map(|_| named.sessions),
         cpu: patch.cpu.map(|_| named.cpu),
         memory: patch.memory.map(|_| named.memory),
         disk: patch.disk.map(|_| named.disk),
         gpu: patch.gpu.map(|_| named.gpu),
-    }))
+    })
 }
 
 /// Set a user's quota
@@ -299,6 +361,7 @@ pub(super) fn view(record: &record::User) -> api::User {
             .map(|max| max.as_str().to_owned()),
         display_name: account.and_then(|account| account.display_name.clone()),
         quota: view_quota(record.quota),
+        own_quota: view_quota(record.quota),
         used: allocated(record.used),
         created_at: record.created_at.into(),
     }

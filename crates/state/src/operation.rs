@@ -5,6 +5,7 @@
 #![allow(missing_docs, reason = "the names and types of most fields say everything")]
 
 mod classes;
+mod unchanged;
 
 use std::collections::BTreeSet;
 
@@ -17,6 +18,7 @@ use regent_types::{
 };
 use serde::{Deserialize, Serialize};
 
+pub use self::unchanged::{IfUnchanged, Removal};
 pub use crate::core::agents::RegisterAgent;
 pub use crate::core::agents::connections::{AgentConnected, Resign};
 pub use crate::core::agents::copies::RefuseCopy;
@@ -35,6 +37,7 @@ pub use crate::core::providers::{SignIn, SignOut, VerifiedAccount};
 pub use crate::core::rollouts::requests::StartRollout;
 pub use crate::core::tokens::CreateToken;
 pub use crate::core::users::CreateUser;
+pub use crate::core::users::change::ChangeUser;
 use crate::core::{agents, cluster, commands, leases, logins, members, providers, rollouts, tokens, users};
 use crate::disk::Disk;
 use crate::level::LATEST_LEVEL;
@@ -544,6 +547,12 @@ pub enum Operation {
     /// Records the labels and the metadata that an agent gives itself.
     #[serde(serialize_with = "Since::<3>::variant")]
     AgentDescribed(AgentDescribed),
+    /// Removes something, unless it has changed since the caller has read it.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    IfUnchanged(IfUnchanged),
+    /// Changes the role, the quota and the password of a user together.
+    #[serde(serialize_with = "Since::<3>::variant")]
+    ChangeUser(ChangeUser),
 }
 
 impl Operation {
@@ -735,6 +744,8 @@ impl Operation {
             Self::ConfirmAccounts => cluster::confirm_accounts(txn),
             Self::AgentFolders(op) => agents::reports::folders(txn, op),
             Self::ChangeQuota(op) => cluster::quotas::apply(txn, op),
+            Self::IfUnchanged(op) => unchanged::execute(txn, op),
+            Self::ChangeUser(op) => users::change::apply(txn, op),
             Self::FreeDisk(op) => homes::discarded::free_disk(txn, op),
             Self::Prune => prune::prune(txn),
             Self::Campaign(op) => leases::queue::campaign(txn, op),

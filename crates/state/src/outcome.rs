@@ -174,6 +174,11 @@ pub(crate) fn check_revision(current: Revision, expected: Option<Revision>) -> R
     }
 }
 
+/// Rejects a request if a record has changed after the revision of the state that the caller has read.
+pub(crate) fn check_unchanged(changed: Revision, since: Option<Revision>) -> Result<(), Rejection> {
+    check_revision(changed, since.filter(|since| changed > *since))
+}
+
 /// Rejects a new record if its table is full. For tables in which only deleting records helps.
 pub(crate) fn check_limit(count: usize, max: usize, what: &str) -> Result<(), Rejection> {
     if count < max {

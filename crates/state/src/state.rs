@@ -230,6 +230,15 @@ impl State {
         later.map(|(_, command)| command)
     }
 
+    /// Returns the commands with a `seq` below this one, newest first.
+    pub fn commands_before(&self, seq: (Revision, u32)) -> impl Iterator<Item = &Arc<Command>> {
+        self.index
+            .by_position
+            .range(..seq)
+            .rev()
+            .map(|(_, command)| command)
+    }
+
     /// Returns the commands of all sessions that have had this name, in queue order, including ended ones.
     pub fn commands_named(&self, session: &SessionName) -> impl Iterator<Item = &Arc<Command>> {
         self.index.commands_of(session).filter_map(|id| self.command(id))

@@ -160,6 +160,9 @@ pub struct User {
     pub display_name: Option<String>,
     /// Limits for the sessions of the user.
     pub quota: Quota,
+    /// Part of `quota` that was set for this user. The rest comes from the default quota.
+    #[serde(default)]
+    pub own_quota: Quota,
     /// Resources reserved by the sessions of the user.
     pub used: crate::agent::AllocatedResources,
     /// Time of creation.
@@ -218,6 +221,22 @@ pub struct SetRole {
 pub struct SetGroups {
     /// All groups of the user: up to 128 names without `:`.
     pub groups: Vec<String>,
+}
+
+/// Body of `PATCH /users/{name}`. A missing field keeps its value.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct PatchUser {
+    /// New role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<Role>,
+    /// Limits to change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub quota: Option<PatchQuota>,
+    /// New password of another user, of 8 to 256 characters.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub password: Option<String>,
 }
 
 /// Body of `PUT /users/{name}/password`.
@@ -391,6 +410,7 @@ pub(crate) use redacted_debug;
 
 redacted_debug!(
     CreateUser,
+    PatchUser,
     SetPassword,
     Login,
     RenewLogin,

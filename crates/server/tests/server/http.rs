@@ -18,6 +18,7 @@ mod roles;
 mod sessions;
 mod sign_in;
 mod surface;
+mod unchanged;
 mod users;
 mod vendors;
 mod waiting;

@@ -38,6 +38,12 @@ impl State {
         later.filter_map(|(_, name)| self.rollout(name))
     }
 
+    /// Returns the rollouts that were started before a revision, newest first.
+    pub fn rollouts_before(&self, started: Revision) -> impl Iterator<Item = &Arc<Rollout>> {
+        let earlier = self.index.rollouts.names.range(..started).rev();
+        earlier.filter_map(|(_, name)| self.rollout(name))
+    }
+
     /// Returns the recipients of a rollout in the order of their agents, from the first one after `after`.
     pub fn recipients_of<'a>(
         &'a self,

@@ -17,6 +17,7 @@ use crate::store::tables::EventKind;
 use crate::txn::Txn;
 
 mod audience;
+pub(crate) mod change;
 pub(crate) mod record;
 
 /// Arguments of [`Operation::CreateUser`](crate::Operation::CreateUser).
@@ -89,13 +90,7 @@ pub(crate) fn delete(txn: &mut Txn<'_>, name: &UserName) -> Applied {
 pub(crate) fn set_password(txn: &mut Txn<'_>, name: &UserName, hash: &str, revoke_tokens: bool) -> Applied {
     txn.authorize(Permission::SetPassword(name))?;
     let mut user = find(txn, name)?;
-    if let Some(account) = &user.account {
-        let message = format!(
-            "user {name} signs in through {} and has no password",
-            account.provider
-        );
-        return Err(Rejection::WrongState(message));
-    }
+    check_has_password(&user)?;
     user.password_hash = Some(hash.to_owned());
     tokens::revoke_all(txn, &Subject::User(name.clone()), |token| {
         revoke_tokens || token.login
@@ -103,6 +98,16 @@ pub(crate) fn set_password(txn: &mut Txn<'_>, name: &UserName, hash: &str, revok
     Ok(txn
         .put_with_reason(EventKind::UserUpdated, user, "password changed")
         .into())
+}
+
+fn check_has_password(user: &User) -> Result<(), Rejection> {
+    let Some(account) = &user.account else {
+        return Ok(());
+    };
+    Err(Rejection::WrongState(format!(
+        "user {} signs in through {} and has no password",
+        user.name, account.provider
+    )))
 }
 
 /// Changes a quota. Existing sessions continue even if they exceed it.

@@ -147,6 +147,9 @@ advance-rollout v1
 retry-rollout v1
 cancel-rollout v1
 delete-rollout v1
+user zoe
+change-user zoe
+delete-unchanged-user zoe since=1000
 ";
 
 #[test]

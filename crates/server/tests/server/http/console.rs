@@ -10,8 +10,8 @@ use crate::harness::Node;
 
 /// Files of the console, compressed with gzip.
 const CONSOLE: &[(&str, &[u8])] = &[("assets/a.js", PAGE), ("index.html", PAGE)];
-/// The text `<!doctype html>page`.
-const PAGE: &[u8] = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x02\x03\xb3\x51\x4c\xc9\x4f\x2e\xa9\x2c\x48\x55\xc8\x28\xc9\xcd\xb1\x2b\x48\x4c\x4f\x05\x00\x44\xec\x89\xac\x13\x00\x00\x00";
+/// The text `<script src="./assets/a.js">`.
+const PAGE: &[u8] = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x02\x03\xb3\x29\x4e\x2e\xca\x2c\x28\x51\x28\x2e\x4a\xb6\x55\xd2\xd3\x4f\x2c\x2e\x4e\x2d\x29\xd6\x4f\xd4\xcb\x2a\x56\xb2\x03\x00\x8f\x26\xed\x19\x1c\x00\x00\x00";
 
 async fn start() -> Node {
     Node::start_with(|options| options.console = CONSOLE).await
@@ -40,7 +40,7 @@ async fn only_browsers_are_redirected_to_the_console() {
     let browser = send(&node, Method::GET, "/", &accept).await;
     assert_eq!(
         (browser.status().as_u16(), text(browser.headers(), &LOCATION)),
-        (307, "/console/")
+        (307, "console/")
     );
     let client = send(&node, Method::GET, "/", &[(ACCEPT, "*/*")]).await;
     assert_eq!(client.status(), 404);
@@ -54,7 +54,7 @@ async fn console_files_are_cached_until_they_change() {
     let headers = page.headers().clone();
     assert_eq!(text(&headers, &CACHE_CONTROL), "no-cache");
     assert!(text(&headers, &CONTENT_SECURITY_POLICY).contains(&node.origin().replacen("http", "ws", 1)));
-    assert_eq!(page.text().await.unwrap(), "<!doctype html>page");
+    assert_eq!(page.text().await.unwrap(), r#"<script src="./../assets/a.js">"#);
 
     let again = [(IF_NONE_MATCH, text(&headers, &ETAG))];
     assert_eq!(send(&node, Method::GET, "/console/", &again).await.status(), 304);

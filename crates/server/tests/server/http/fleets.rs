@@ -172,3 +172,68 @@ async fn reader_finds_the_holder_and_cannot_take_its_lease() {
     node.delete("users/reader").await.is(204);
     node.user("reader", "user").await.get("leases/up").await.is(403);
 }
+
+#[tokio::test]
+async fn lists_are_filtered_and_paged_newest_first() {
+    let node = Node::start().await;
+    let _agent = web_agent(&node, "a").await;
+    node.post("agents/register", json!({ "agentId": "b" }))
+        .await
+        .is(201);
+    node.post("agents/b/cordon", json!({})).await.is(200);
+    for (name, action) in [("v1", "deploy_app"), ("v2", "check"), ("v3", "deploy_db")] {
+        let body = json!({ "action": action, "payload": name });
+        node.post("agents/b/commands", body).await.is(202);
+        let body = json!({ "name": name, "labels": { "role": "web" }, "action": "other" });
+        node.post("rollouts", body).await.is(201);
+    }
+    node.post(
+        "leases/job/acquire",
+        json!({ "holder": "Worker_7", "ttlMs": 600_000 }),
+    )
+    .await
+    .is(200);
+
+    for (list, query, field, expected) in [
+        ("agents", "status=offline", "agentId", json!(["b"])),
+        ("agents", "scheduling=eligible", "agentId", json!(["a"])),
+        ("agents", "ids=b,c", "agentId", json!(["b"])),
+        ("agents", "search=WEB", "agentId", json!(["a"])),
+        (
+            "commands",
+            "agent=b&newest=true",
+            "payload",
+            json!(["v3", "v2", "v1"]),
+        ),
+        (
+            "commands",
+            "search=deploy+app&open=true&retryable=false",
+            "payload",
+            json!(["v1"]),
+        ),
+        ("commands", "search=check&brief=true", "payload", json!([null])),
+        ("commands", "open=false", "payload", json!([])),
+        ("rollouts", "newest=true", "name", json!(["v3", "v2", "v1"])),
+        ("rollouts", "search=v2", "name", json!(["v2"])),
+        ("leases", "search=worker+7", "name", json!(["job"])),
+        ("users", "search=nobody", "username", json!([])),
+    ] {
+        let mut found = Vec::new();
+        let mut cursor = String::new();
+        for _ in 0..4 {
+            let page = node.get(&format!("{list}?{query}&limit=1{cursor}")).await.ok(200);
+            found.extend(
+                page[list]
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .map(|record| record[field].clone()),
+            );
+            let Some(next) = page["nextCursor"].as_str() else {
+                break;
+            };
+            cursor = format!("&cursor={next}");
+        }
+        assert_eq!(json!(found), expected, "{list}?{query}");
+    }
+}

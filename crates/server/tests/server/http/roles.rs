@@ -171,6 +171,7 @@ PATCH /users/$user/quota | | {}
 PUT /users/$user/role | | {"role":"user"}
 PUT /users/$user/groups | | {"groups":["$reserved"]}
 PUT /users/$user/password | | {"password":"$password","currentPassword":"$password"}
+PATCH /users/$user | | {"role":"user"}
 DELETE /users/$user | | | ends
 GET /tokens?limit=1000 | | | shows $token
 POST /tokens | | {"user":"$user"}

@@ -1158,6 +1158,24 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             };
             (Operation::ChangeQuota(op), false)
         }
+        "change-user" => {
+            let op = regent_state::operation::ChangeUser {
+                name: user(step.arg(0)),
+                unchanged_since: None,
+                role: Some(Role::Operator),
+                quota: None,
+                password_hash: Some("hash".to_owned()),
+            };
+            (Operation::ChangeUser(op), false)
+        }
+        "delete-unchanged-user" => {
+            let name = user(step.arg(0));
+            let op = regent_state::operation::IfUnchanged {
+                since: Revision(step.number("since").unwrap()),
+                removal: regent_state::operation::Removal::DeleteUser { name },
+            };
+            (Operation::IfUnchanged(op), false)
+        }
         "budget" => (
             Operation::SetBudget(step.arg(0).parse::<regent_types::Memory>().unwrap().0),
             false,
