@@ -464,6 +464,15 @@ async fn replicas_exchange_a_plain_join_token_once() {
     let token = fs::metadata(fleet.folder.join("data/token")).unwrap();
     assert_eq!(token.permissions().mode() & 0o777, 0o600);
 
+    // The cluster has accepted the exchange, and its response was lost.
+    let data = fleet.folder.join("data");
+    fs::rename(data.join("token"), data.join("token.pending")).unwrap();
+    let mut resumed = Replica(serve("db-1").spawn().unwrap());
+    until("the token", || data.join("token").exists().then_some(())).await;
+    run().await;
+    send(resumed.0.id(), Signal::TERM);
+    assert_eq!(resumed.exit_code().await, Some(0));
+
     fs::remove_file(file).unwrap();
     // `REGENT_TOKEN` has the token of another agent.
     let _later = Replica(

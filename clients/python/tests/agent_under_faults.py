@@ -25,6 +25,10 @@ REFUSAL = "RuntimeError: a newer leader has written"
 MAX_ATTEMPTS = 100
 
 
+def is_frozen(process: int) -> bool:
+    return all("State:\tT" in (thread / "status").read_text() for thread in Path(f"/proc/{process}/task").iterdir())
+
+
 async def send_all(bed: faults.Testbed) -> list[int]:
     """Returns the results, in the order of sending. Raises `ActionFailed` if a command does not complete."""
     commands = bed.client.commands
@@ -53,6 +57,8 @@ async def test_each_command_is_booked_once_and_no_former_leader_writes(tmp_path:
                 await asyncio.sleep(0.3)
                 await wait_until(lambda: has_open(replica, "ledger.db"))
             bed.send_signal(replica, signal.SIGSTOP)
+            # Threads stop one after the other, and a late one would freeze with the lock.
+            await wait_until(lambda: is_frozen(replica))
         await bed.progress(2 * BATCH + 1)
         bed.send_signal(replica, signal.SIGCONT)
 

@@ -79,6 +79,14 @@ def test_plain_token_uses_the_settings(node: Node, tmp_path: Path, monkeypatch: 
     assert {file.name for file in tmp_path.iterdir()} == {"token", "token.lock"}
 
 
+def test_lost_response_does_not_lock_the_agent_out(node: Node, tmp_path: Path) -> None:
+    token = node.admin.agents.create_join_token("unlucky-*")
+    Client.enroll("unlucky-1", token, data=tmp_path)
+    (tmp_path / "token").rename(tmp_path / "token.pending")
+    assert_is_agent(Client.enroll("unlucky-1", token, data=tmp_path), "unlucky-1")
+    assert not (tmp_path / "token.pending").exists()
+
+
 async def test_replicas_with_one_folder_use_the_token_once(node: Node, tmp_path: Path) -> None:
     token = await asyncio.to_thread(node.admin.agents.create_join_token, "twins")
     for client in await asyncio.gather(*(AsyncClient.enroll("twins", token, data=tmp_path) for _ in range(8))):
@@ -149,9 +157,9 @@ async def test_running_agent_stores_a_rotated_ca_and_the_members(node: Node, tmp
         agent = client.agent("lasting")
         serving = asyncio.create_task(agent.run())
         await asyncio.to_thread(until, lambda: urls.read_text().split() == [node.url])
-        trusted = client._transport.config.tls.get_ca_certs(binary_form=True)
+        trusted = client._transport.config.tls
         await asyncio.to_thread(node.admin.request, "POST", "/cluster/rotate-keys")
-        await asyncio.to_thread(until, lambda: client._transport.config.tls.get_ca_certs(binary_form=True) != trusted)
+        await asyncio.to_thread(until, lambda: client._transport.config.tls is not trusted)
         current = (await client.request("GET", "/cluster/ca"))["certificate"]
         assert former.strip() != current.strip() == ca.read_text().strip()
         agent.stop()

@@ -31,8 +31,6 @@ use crate::shutdown_signals::ShutdownSignals;
 use crate::usage_error::UsageError;
 
 const DEFAULT_TTL: HumanDuration = HumanDuration(5_000);
-/// Time for which a signal waits for the exchange of a join token. A request that was sent uses it up, so its answer must be stored.
-const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which the list of actions in the metadata is updated. Commands do not wait for it.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of actions in the metadata. Their names then take half of its 64 KiB at most.
@@ -63,14 +61,10 @@ pub(crate) async fn run(config: ServeConfig) -> anyhow::Result<ExitCode> {
         join_token_file: config.join_token_file.as_deref(),
     };
     let mut shutdown = ShutdownSignals::new()?;
-    let mut resolving = std::pin::pin!(sources.resolve());
     let credentials = tokio::select! {
         biased;
-        () = shutdown.received() => {
-            let _ = tokio::time::timeout(EXCHANGE_TIMEOUT, resolving).await;
-            return Ok(ExitCode::SUCCESS);
-        }
-        credentials = &mut resolving => credentials?,
+        () = shutdown.received() => return Ok(ExitCode::SUCCESS),
+        credentials = sources.resolve() => credentials?,
     };
 
     let executor = Arc::new(Executor {
@@ -78,7 +72,7 @@ pub(crate) async fn run(config: ServeConfig) -> anyhow::Result<ExitCode> {
         directory: directory.clone(),
         ttl,
     });
-    let agent = CustomAgent::new(credentials.client()?, id.clone())
+    let agent = CustomAgent::new(credentials.client()?, id)
         .ttl(ttl.duration())
         .labels(labels)
         .fallback(move |command| executor.clone().execute(command));

@@ -16,11 +16,14 @@ use std::time::Duration;
 
 use regent_dial::{Backoff, Proxies};
 use regent_tls::{JoinToken, Trust};
-use regent_types::AgentId;
+use regent_types::auth::ApiToken;
+use regent_types::{AgentId, Code};
+use sha2::{Digest as _, Sha256};
 
-use self::folder::{CA, Folder, TOKEN, URLS};
+use self::folder::{CA, Folder, PENDING_TOKEN, TOKEN, URLS};
 pub use self::verified::VerifiedCluster;
 use crate::client::{Upkeep, display_name};
+use crate::request::{ApiRequest, RetryPolicy};
 use crate::{Client, Error};
 
 /// Bounds of the delay between two attempts to reach the cluster.
@@ -90,17 +93,6 @@ pub enum EnrolmentError {
         /// Agent that was to be enrolled.
         agent: AgentId,
         /// Response of the cluster.
-        source: Box<Error>,
-    },
-    /// The request was sent, and its response is lost.
-    #[error(
-        "no response to the join request of agent {agent}; the join token may be used up: start the agent again, and if it is \
-         rejected, create a new join token with `regent token create --join agent:{agent}`"
-    )]
-    OutcomeUnknown {
-        /// Agent that was to be enrolled.
-        agent: AgentId,
-        /// Error of the request.
         source: Box<Error>,
     },
 }
@@ -181,8 +173,8 @@ impl Enrolment {
             self.folder.remove(URLS)?;
             Client::with_trust(&self.servers, Some(join_token.to_owned()), &self.trust).map_err(invalid)?
         };
-        self.folder.check_room()?;
         self.folder.write(TOKEN, &self.exchange(&client).await?)?;
+        self.folder.remove(PENDING_TOKEN)?;
         tracing::info!(agent = %self.agent, "exchanged the join token");
         let missing = || EnrolmentError::Invalid("the new token was deleted from the data folder".to_owned());
         self.stored()?.ok_or_else(missing)
@@ -209,31 +201,44 @@ impl Enrolment {
         Ok(Some(token))
     }
 
+    /// Returns the agent's token. Its secret is stored before the request, because a lost response must not lock the agent out.
     async fn exchange(&self, client: &Client) -> Result<String, EnrolmentError> {
+        let secret = self.folder.pending_token()?;
         let mut backoff = Backoff::new(MIN_BACKOFF, MAX_BACKOFF);
         loop {
-            let agent = self.agent.clone();
-            let source = match client.enroll_agent(&agent).await {
-                Ok(response) => {
-                    return response
-                        .token
-                        .ok_or_else(|| invalid("the response contains no token"));
+            match self.request_token(client, &secret).await {
+                Ok(token) => return Ok(token),
+                Err(error) if is_temporary(&error) => tracing::warn!(
+                    error = with_causes(&error),
+                    tls = error.tls_failure(),
+                    "failed to exchange the join token; retrying"
+                ),
+                Err(error) => {
+                    self.folder.remove(PENDING_TOKEN)?;
+                    let agent = self.agent.clone();
+                    let source = Box::new(error);
+                    return Err(EnrolmentError::Rejected { agent, source });
                 }
-                Err(error) => Box::new(error),
-            };
-            // Retry only if the join token was certainly not used.
-            if source.is_outcome_unknown() {
-                return Err(EnrolmentError::OutcomeUnknown { agent, source });
             }
-            if !source.is_retryable() {
-                return Err(EnrolmentError::Rejected { agent, source });
-            }
-            tracing::warn!(
-                error = with_causes(&source),
-                tls = source.tls_failure(),
-                "failed to exchange the join token; retrying"
-            );
             tokio::time::sleep(backoff.next_delay()).await;
+        }
+    }
+
+    async fn request_token(&self, client: &Client, secret: &str) -> Result<String, Error> {
+        let mut request =
+            ApiRequest::post(["agents", self.agent.as_str(), "token"]).retry_policy(RetryPolicy::Idempotent);
+        request.token_hash = Some(hex::encode(Sha256::digest(secret)));
+        let rejection = match client.fetch::<ApiToken>(request).await {
+            // A node that does not know the header generates the token.
+            Ok(created) => return Ok(created.token.unwrap_or_else(|| secret.to_owned())),
+            Err(error) if is_temporary(&error) => return Err(error),
+            Err(rejection) => rejection,
+        };
+        // An earlier attempt may have used the join token.
+        match client.with_token(secret)?.agent(&self.agent).await {
+            Err(error) if is_temporary(&error) => Err(error),
+            Err(error) if error.code() != Some(Code::AgentNotFound) => Err(rejection),
+            Ok(_) | Err(_) => Ok(secret.to_owned()),
         }
     }
 }
@@ -277,6 +282,10 @@ async fn find_cluster(token: &JoinToken) -> Result<VerifiedCluster, EnrolmentErr
         }
         tokio::time::sleep(backoff.next_delay()).await;
     }
+}
+
+fn is_temporary(error: &Error) -> bool {
+    error.is_retryable() || error.is_outcome_unknown()
 }
 
 fn invalid(reason: impl std::fmt::Display) -> EnrolmentError {

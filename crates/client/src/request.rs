@@ -30,6 +30,7 @@ pub(crate) struct ApiRequest {
     pub(crate) body: Option<Bytes>,
     pub(crate) content_type: &'static str,
     pub(crate) if_match: Option<String>,
+    pub(crate) token_hash: Option<String>,
     pub(crate) connection_key: Option<ConnectionKey>,
     pub(crate) retry_policy: RetryPolicy,
     /// True if `path` is relative to `/api/v1`.
@@ -54,6 +55,7 @@ impl ApiRequest {
             body: None,
             content_type: "application/json",
             if_match: None,
+            token_hash: None,
             connection_key: None,
             retry_policy,
             is_api: true,

@@ -231,6 +231,9 @@ impl Client {
         if let Some(key) = idempotency_key {
             builder = builder.header("Idempotency-Key", key);
         }
+        if let Some(hash) = &request.token_hash {
+            builder = builder.header(regent_types::auth::TOKEN_HASH_HEADER, hash);
+        }
         if let Some(etag) = &request.if_match {
             builder = builder.header(IF_MATCH, etag);
         }

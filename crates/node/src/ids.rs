@@ -98,6 +98,11 @@ pub fn secret_hash(secret: &str) -> [u8; 32] {
     Sha256::digest(secret.as_bytes()).into()
 }
 
+/// Parses the hexadecimal form of [`secret_hash`].
+pub fn parse_secret_hash(text: &[u8]) -> Option<[u8; 32]> {
+    hex::decode(text).ok()?.try_into().ok()
+}
+
 pub fn random<const N: usize>() -> [u8; N] {
     rand::random()
 }

@@ -22,7 +22,7 @@ use regent_node::request::{Committed, ReadRequest, ReadView, WriteRequest};
 use regent_state::operation::{CreateToken, Removal};
 use regent_state::record::{self, AgentSelector, Scheduling, Subject};
 use regent_state::{Caller, Operation, Permission, Record as _, Request as Proposal};
-use regent_types::auth::ApiToken;
+use regent_types::auth::{ApiToken, TOKEN_HASH_HEADER};
 use regent_types::json_text::JsonText;
 use regent_types::{AgentId, Cpu, Memory, Revision, Time, agent as api};
 use serde::Deserialize;
@@ -296,6 +296,7 @@ async fn schedule(
 /// with this one.
 #[utoipa::path(post, path = "/api/v1/agents/{id}/token", tag = "agents", operation_id = "createAgentToken",
     params(("id" = AgentId, Path, description = "Agent id. The agent need not be registered yet"),
+        ("X-Regent-Token-Hash" = Option<String>, Header, nullable = false, pattern = "^[0-9a-f]{64}$", description = "SHA-256 of a random secret, which then is the token. The caller has it even if the response is lost"),
         ("Idempotency-Key" = Option<String>, Header, nullable = false, pattern = "^[!-~][ -~]{0,127}$", description = "Makes retries safe for 24 h. A retry returns the same token, but without its secret")),
     responses((status = 201, description = "The token", body = ApiToken), WriteProblems))]
 pub(super) async fn token(
@@ -304,7 +305,19 @@ pub(super) async fn token(
     State(api): State<Api>,
     request: Request<Body>,
 ) -> Result<Response> {
-    let (secret, hash) = ids::secret();
+    let (secret, hash) = match request.headers().get(TOKEN_HASH_HEADER) {
+        Some(given) => {
+            let invalid = || ApiError::field("X-Regent-Token-Hash", "must have 64 hexadecimal digits");
+            (
+                None,
+                ids::parse_secret_hash(given.as_bytes()).ok_or_else(invalid)?,
+            )
+        }
+        None => {
+            let (secret, hash) = ids::secret();
+            (Some(secret), hash)
+        }
+    };
     let operation = CreateToken {
         id: ids::token_id(),
         hash,

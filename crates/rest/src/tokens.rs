@@ -123,7 +123,7 @@ pub(super) async fn create(_: NoQuery, request: WriteRequest) -> Result<Response
         renewal_key: None,
     };
     let done = request.propose(Operation::CreateToken(operation)).await?;
-    created_reply(&request.api, &done, secret)
+    created_reply(&request.api, &done, Some(secret))
 }
 
 fn join_scope(text: &str, uses: u32, enrolment: Option<Enrolment>) -> Result<JoinScope> {
@@ -159,11 +159,13 @@ pub(super) async fn delete(Name(id): Name<TokenId>, _: NoQuery, request: WriteRe
 
 /// Returns the response with a new token and its secret. A retry with the same idempotency key omits the
 /// secret: the cluster stores the hash of the first one, and this one was generated for the retry.
-pub(super) fn created_reply(api: &Api, done: &Committed, secret: String) -> Result<Response> {
+pub(super) fn created_reply(api: &Api, done: &Committed, secret: Option<String>) -> Result<Response> {
     let record = done.record::<record::ApiToken>()?;
     let latest = api.node().view();
     let mut body = view(record, &latest.state);
-    if !done.replayed {
+    if !done.replayed
+        && let Some(secret) = secret
+    {
         body.machine_token = machine_token(api, &record.subject, &secret);
         body.token = Some(secret);
     }

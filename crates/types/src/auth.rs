@@ -223,6 +223,9 @@ pub struct SetGroups {
     pub groups: Vec<String>,
 }
 
+/// Header of `POST /agents/{id}/token` with the SHA-256 of a secret that the caller has generated.
+pub const TOKEN_HASH_HEADER: &str = "x-regent-token-hash";
+
 /// Body of `PATCH /users/{name}`. A missing field keeps its value.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]

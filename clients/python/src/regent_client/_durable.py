@@ -41,7 +41,7 @@ def _try_lock(descriptor: int) -> bool:
 
 def store(file: Path, text: str) -> None:
     """Replaces a file atomically and durably."""
-    with staged(file.parent, text.strip() + "\n") as temporary:
+    with _staged(file.parent, text.strip() + "\n") as temporary:
         temporary.replace(file)
     # The folder itself may be new.
     for folder in (file.parent, file.parent.parent):
@@ -55,7 +55,7 @@ def store(file: Path, text: str) -> None:
 
 
 @contextlib.contextmanager
-def staged(folder: Path, text: str) -> Iterator[Path]:
+def _staged(folder: Path, text: str) -> Iterator[Path]:
     """Yields a synced temporary file with mode 600."""
     descriptor, name = tempfile.mkstemp(dir=folder, prefix=".staged-")
     try:

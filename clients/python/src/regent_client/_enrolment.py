@@ -4,19 +4,22 @@ Invariants: the secret of a long join token goes only to a server with the CA th
 last file to be stored, so a folder that has it is complete.
 """
 
+import hashlib
+import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from . import _config, _join_token
 from ._config import JOIN_TOKEN_PREFIX, Config, StrPath, parse_urls
-from ._durable import locked, staged, store
+from ._durable import locked, store
 from ._transport import Transport, route
 from ._upkeep import Upkeep
-from .errors import ApiError, ConfigError, OutcomeUnknown, Unauthenticated
+from .errors import ApiError, ConfigError, NotFound, Unauthenticated
 
 TOKEN_FILE = "token"
 LOCK_FILE = "token.lock"
+PENDING_FILE = "token.pending"
 # These two exist only after a long join token. The Rust client has the same files.
 URLS_FILE = "cluster-urls"
 CA_FILE = "cluster-ca.pem"
@@ -77,20 +80,37 @@ async def _prepare(folder: Path, join_token: str | None, urls: Urls, ca_file: St
 
 
 async def _exchange(agent_id: str, folder: Path, config: Config, timeout: float) -> None:
-    # A full or read-only disk must not use up the join token.
-    with staged(folder, "probe"):
-        pass
+    # The secret is stored before the request, because a lost response must not lock the agent out.
+    pending = folder / PENDING_FILE
+    if not pending.exists():
+        store(pending, f"regent_{secrets.token_hex(32)}")
+    secret = pending.read_text().strip()
+    header = {"X-Regent-Token-Hash": hashlib.sha256(secret.encode()).hexdigest()}
+    async with Transport(config, timeout) as transport:
+        try:
+            created = await transport.with_headers(header).call("POST", route("agents", agent_id, "token"))
+            # A node that does not know the header generates the token.
+            secret = created.get("token") or secret
+        except ApiError as error:
+            # An earlier attempt may have used the join token.
+            if not await _is_accepted(transport, agent_id, secret):
+                if not isinstance(error, Unauthenticated):
+                    raise
+                remedy = f"create a new one with `regent token create --join agent:{agent_id}`"
+                message = f"the join token has expired, is used up, or is for another cluster: {remedy}"
+                raise ConfigError(message) from error
+    store(folder / TOKEN_FILE, secret)
+    pending.unlink()
+
+
+async def _is_accepted(transport: Transport, agent_id: str, secret: str) -> bool:
     try:
-        async with Transport(config, timeout) as transport:
-            created = await transport.call("POST", route("agents", agent_id, "token"), once=True)
-            store(folder / TOKEN_FILE, created["token"])
-    except ApiError as error:
-        remedy = f"create a new one with `regent token create --join agent:{agent_id}`"
-        if isinstance(error, Unauthenticated):
-            raise ConfigError(f"the join token has expired, is used up, or is for another cluster: {remedy}") from error
-        if isinstance(error, OutcomeUnknown):
-            error.add_note(f"the join token may be used up: try again, and if it is rejected, {remedy}")
-        raise
+        await transport.with_headers({"Authorization": f"Bearer {secret}"}).call("GET", route("agents", agent_id))
+    except NotFound:
+        pass
+    except Unauthenticated:
+        return False
+    return True
 
 
 def _with_stored_cluster(folder: Path, login: Login) -> Login:

@@ -81,6 +81,11 @@ class Transport:
         other._proxies = [_proxy(url) for url in urls]
         return other
 
+    def with_headers(self, headers: Mapping[str, str]) -> Self:
+        other = copy.copy(self)
+        other._headers = {**self._headers, **headers}
+        return other
+
     def without_token(self) -> Self:
         other = copy.copy(self)
         other._headers = {}

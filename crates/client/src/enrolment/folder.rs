@@ -13,6 +13,8 @@ use super::{EnrolmentError, invalid};
 
 /// API token of the agent.
 pub(super) const TOKEN: &str = "token";
+/// Secret that becomes the token if the cluster accepts the exchange.
+pub(super) const PENDING_TOKEN: &str = "token.pending";
 /// CA that a long join token has named.
 pub(super) const CA: &str = "cluster-ca.pem";
 /// URLs of the members, one on each line. Only a long join token creates it.
@@ -101,11 +103,14 @@ impl Folder {
         }
     }
 
-    /// Fails if a token could not be written, for example to a full disk.
-    pub(super) fn check_room(&self) -> Result<(), EnrolmentError> {
-        self.stage("probe")
-            .map(drop)
-            .map_err(failure_of(&self.file(TOKEN)))
+    /// Returns the secret of an unfinished exchange, or stores a new one.
+    pub(super) fn pending_token(&self) -> Result<String, EnrolmentError> {
+        if let Some(secret) = self.read(PENDING_TOKEN)?.filter(|secret| !secret.is_empty()) {
+            return Ok(secret);
+        }
+        let secret = format!("regent_{}", hex::encode(rand::random::<[u8; 32]>()));
+        self.write(PENDING_TOKEN, &secret)?;
+        Ok(secret)
     }
 
     pub(super) fn write_urls(&self, urls: &[String]) -> Result<(), EnrolmentError> {
