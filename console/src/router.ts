@@ -1,5 +1,6 @@
 // Maps addresses below `/console/` to pages.
 import { signal } from '@preact/signals';
+import { askToLeave } from './leave';
 
 const BASE = '/console/';
 
@@ -25,6 +26,7 @@ export function choose(): void {
   history.replaceState({ isChosen: true }, '');
 }
 
+/** Shows another page. Unlike a link, it asks no question about unsaved work. */
 export function go(address: string, replace = false): void {
   if (replace) history.replaceState(history.state, '', address);
   else history.pushState(null, '', address);
@@ -46,8 +48,13 @@ export function start(): void {
   const [navigation] = performance.getEntriesByType('navigation') as PerformanceNavigationTiming[];
   isChosen.value = navigation?.type === 'reload' && history.state?.isChosen === true;
   addEventListener('popstate', () => {
-    isChosen.value = false;
-    place.value = read();
+    const leave = () => {
+      isChosen.value = false;
+      place.value = read();
+    };
+    // The browser has changed the address already, and a page cannot prevent that.
+    const stay = () => history.pushState(null, '', to(place.value.path, Object.fromEntries(place.value.query)));
+    askToLeave(location.pathname + location.search, leave, stay);
   });
   addEventListener('click', (event) => {
     const link = event.target instanceof Element ? event.target.closest('a') : null;
@@ -55,8 +62,9 @@ export function start(): void {
     if (!link || !isPlain || event.defaultPrevented || link.target || link.hasAttribute('download')) return;
     if (link.origin !== location.origin || !link.pathname.startsWith(BASE)) return;
     event.preventDefault();
+    const address = link.pathname + link.search;
     if (link.hash && link.pathname === location.pathname) document.querySelector<HTMLElement>(link.hash)?.focus();
-    else go(link.pathname + link.search);
+    else askToLeave(address, () => go(address));
   });
 }
 
