@@ -1,6 +1,7 @@
 // Starts the console.
 import { render } from 'preact';
 import { App } from './app';
+import * as preload from './preload';
 import { start as startRouter } from './router';
 import * as cluster from './state/cluster';
 import * as live from './state/live';
@@ -13,6 +14,7 @@ startRouter();
 live.start();
 cluster.start();
 offline.start();
+preload.start();
 await finishSignIn();
 await resume();
 render(<App />, document.body);

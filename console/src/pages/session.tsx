@@ -1,7 +1,9 @@
 // One session: its details, log, terminal, files and desktop.
+
 import type { ComponentChildren } from 'preact';
 import { useEffect, useState } from 'preact/hooks';
 import { ApiProblem, poll } from '../api/client';
+import { inPageWords } from '../api/page_words';
 import type { Session } from '../api/types';
 import { choose, isChosen, place, to } from '../router';
 import { desktopPort, hasEnded, isGuest, mayExec, NextAction, SessionButtons } from '../session/actions';
@@ -10,7 +12,7 @@ import { Details } from '../session/details';
 import { Files } from '../session/files';
 import { Log } from '../session/log';
 import { noteOf, stateOf } from '../session/status';
-import { preload, Terminal } from '../session/terminal';
+import { Terminal } from '../session/terminal';
 import { sessions } from '../state/live';
 import { user } from '../state/login';
 import { TemplateIcon } from '../template';
@@ -37,7 +39,6 @@ export function SessionPage({ name }: { name: string }) {
     // Only the leader knows the last activity, so this read cannot be stale.
     return poll(`/sessions/${encodeURIComponent(name)}`, REFRESH_INTERVAL_MS, show, fail);
   }, [name, listed?.updatedAt, listed && stateOf(listed)]);
-  useEffect(preload, []);
 
   const current = details?.id === listed?.id ? details : null;
   const session = listed ? { ...listed, ports: current?.ports ?? listed.ports } : details;
@@ -70,7 +71,7 @@ export function SessionPage({ name }: { name: string }) {
         title={name}
         note={
           <>
-            <State value={stateOf(session)} /> {withLocalTimes(noteOf(session))}
+            <State value={stateOf(session)} /> {withLocalTimes(inPageWords(noteOf(session)))}
           </>
         }
         icon={<TemplateIcon name={session.template} size="large" />}

@@ -1,4 +1,4 @@
-// The desktop of a session with VNC. noVNC is loaded when it is first used.
+// The desktop of a session with VNC. noVNC is a script of its own, which `preload.ts` loads.
 import { useEffect, useRef, useState } from 'preact/hooks';
 import { pause, socketProtocols, socketUrl } from '../api/client';
 import { Field, Form } from '../ui/dialog';

@@ -1,4 +1,4 @@
-// A terminal in a session. xterm.js is loaded when it is first used.
+// A terminal in a session. xterm.js is a script of its own, which `preload.ts` loads.
 import { useEffect, useRef, useState } from 'preact/hooks';
 import type { Session } from '../api/types';
 import { Execution, type ExitStatus } from './exec';
@@ -39,13 +39,6 @@ const SHELL = [
   'sh',
   TMUX_SETTINGS,
 ];
-
-/** Loads the terminal in the background, so that it also opens if the node of this page fails later. */
-export function preload(): void {
-  const load = () => void import('./xterm').catch(() => {});
-  if ('requestIdleCallback' in window) requestIdleCallback(load);
-  else setTimeout(load, 1_000);
-}
 
 export function Terminal({ session, focused }: { session: Session; focused: boolean }) {
   const area = useRef<HTMLDivElement>(null);
