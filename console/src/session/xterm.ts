@@ -6,6 +6,9 @@ import { FitAddon } from '@xterm/addon-fit';
 import { Terminal } from '@xterm/xterm';
 import '@xterm/xterm/css/xterm.css';
 
+/** Code of all keys that an input method handles, such as the keyboard of a phone. */
+const COMPOSITION_KEY = 229;
+
 /** Opens a terminal in an element, with the colours of the page. */
 export function open(area: HTMLElement) {
   const style = getComputedStyle(area);
@@ -22,6 +25,7 @@ export function open(area: HTMLElement) {
   const sheets = withStyleSheets(() => terminal.open(area));
   addon.fit();
   selectWithoutModifier(terminal);
+  acceptTextWithoutKeys(terminal);
   const close = () => {
     terminal.dispose();
     document.adoptedStyleSheets = document.adoptedStyleSheets.filter((sheet) => !sheets.includes(sheet));
@@ -41,6 +45,32 @@ function selectWithoutModifier(terminal: Terminal): void {
     Object.defineProperties(event, { shiftKey: { value: selects && !isMac }, altKey: { value: selects && isMac } });
   };
   terminal.element?.addEventListener('mousedown', swap, { capture: true });
+}
+
+/**
+ * Passes on text that arrives without a key press, as from dictation or a picker of emoji. xterm.js ignores it in its mode for screen
+ * readers. It does handle keys, pasted text and compositions.
+ */
+function acceptTextWithoutKeys(terminal: Terminal): void {
+  const textarea = terminal.textarea!;
+  let isFromKey = false;
+  // Other keys type nothing. One that starts dictation may end without `keyup`.
+  const press = (event: KeyboardEvent) => {
+    isFromKey = event.type === 'keypress' || event.key.length === 1 || event.keyCode === COMPOSITION_KEY;
+  };
+  const release = () => {
+    isFromKey = false;
+  };
+  const insert = (event: InputEvent) => {
+    const isDropped = event.inputType === 'insertText' && !event.isComposing && !isFromKey;
+    if (isDropped && event.data) terminal.input(event.data.replace(/\r?\n/g, '\r'));
+    release();
+  };
+  // xterm.js stops some of these events at the element, so its parent captures them.
+  const parent = textarea.parentElement!;
+  for (const type of ['keydown', 'keypress'] as const) parent.addEventListener(type, press, { capture: true });
+  for (const type of ['keyup', 'blur']) parent.addEventListener(type, release, { capture: true });
+  textarea.addEventListener('beforeinput', insert);
 }
 
 /** Runs an action, and returns the style sheets that it created in the document. */
