@@ -1,14 +1,19 @@
 // Homes that outlive their sessions: those of the user, or of all users for operators.
+
 import { useState } from 'preact/hooks';
+import { requireHome } from '../api/as_shown';
 import { send } from '../api/client';
+import { inPageWords, reword } from '../api/page_words';
 import type { Home } from '../api/types';
 import { go, place, setQuery, to } from '../router';
 import { homePath, useHomes } from '../state/homes';
 import { isAdmin, isOperator, user } from '../state/login';
 import { findTemplate } from '../template';
 import { bytes, plural } from '../text';
-import { ask, attempt, Field, FormDialog } from '../ui/dialog';
+import { ActionButton } from '../ui/action_button';
+import { ask, Field, FormDialog } from '../ui/dialog';
 import { matchesSearch, Search } from '../ui/filters';
+import { RowMenu } from '../ui/row_menu';
 import { Ago, Heading, State, TimeLeft } from '../ui/show';
 import { type Column, Lines, Table } from '../ui/table';
 import { Snapshots } from './snapshots';
@@ -56,8 +61,17 @@ export function Homes() {
     },
     {
       title: 'Actions',
-      show: (home) => <HomeButtons home={home} recover={() => setRecovering(home)} open={() => setOpenId(home.id)} />,
-      class: 'buttons three homes',
+      show: (home) => {
+        const hasButtons = home.state !== 'deleting' && (!home.session || home.state === 'persistent');
+        return (
+          hasButtons && (
+            <RowMenu name={home.name}>
+              <HomeButtons home={home} recover={() => setRecovering(home)} open={() => setOpenId(home.id)} />
+            </RowMenu>
+          )
+        );
+      },
+      class: 'buttons three menu',
     },
   ];
   const shown = (all ?? []).filter((home) =>
@@ -78,10 +92,12 @@ export function Homes() {
         records={shown}
         columns={columns}
         keyOf={(home) => String(home.id)}
-        note={(home) => (home.saveError ? `The last save failed: ${home.saveError}` : home.notices?.at(-1))}
+        note={(home) =>
+          home.saveError ? `The last save failed: ${inPageWords(home.saveError)}` : home.notices?.at(-1)
+        }
         empty={!all ? 'Loading' : all.length ? 'No home matches.' : EMPTY}
       />
-      {opened && <Snapshots home={opened} onClose={close} />}
+      {opened && <Snapshots key={opened.id} home={opened} onClose={close} />}
       {recovering?.state === 'trashed' && <Undelete home={recovering} onClose={() => setRecovering(null)} />}
       {recovering && recovering.state !== 'trashed' && <Assign home={recovering} onClose={() => setRecovering(null)} />}
     </>
@@ -94,7 +110,6 @@ function savedText({ transfer, savedAt }: Home) {
 }
 
 function HomeButtons({ home, recover, open }: { home: Home; recover: () => void; open: () => void }) {
-  if (home.state === 'deleting') return null;
   if (home.state === 'trashed') {
     return (
       <>
@@ -102,9 +117,9 @@ function HomeButtons({ home, recover, open }: { home: Home; recover: () => void;
           Undelete
         </button>
         {(isAdmin.value || !home.savedAt) && (
-          <button type="button" onClick={() => remove(home)} aria-label={`Delete ${home.name}`}>
+          <ActionButton onClick={() => remove(home)} aria-label={`Delete ${home.name}`}>
             Delete
-          </button>
+          </ActionButton>
         )}
       </>
     );
@@ -134,9 +149,9 @@ function HomeButtons({ home, recover, open }: { home: Home; recover: () => void;
           Assign
         </button>
       )}
-      <button type="button" onClick={() => remove(home)} aria-label={`Delete ${home.name}`}>
+      <ActionButton onClick={() => remove(home)} aria-label={`Delete ${home.name}`}>
         Delete
-      </button>
+      </ActionButton>
     </>
   );
 }
@@ -148,12 +163,14 @@ async function remove(home: Home): Promise<void> {
   const text = now
     ? `All files and snapshots of home ${name} are lost for good.`
     : `Home ${name} stays in the trash for 7 days.`;
-  if (await ask('Delete this home?', text, 'Delete home'))
-    await attempt(() => send('DELETE', homePath(home, '', { now: `${now}` })));
+  if (!(await ask('Delete this home?', text, 'Delete home'))) return;
+  await requireHome(home, 'state', 'user');
+  await send('DELETE', homePath(home, '', { now: `${now}` })).catch(reword());
 }
 
 function Undelete({ home, onClose }: { home: Home; onClose: () => void }) {
-  const submit = ({ name }: Record<string, string>) => send('POST', homePath(home, '/undelete'), name ? { name } : {});
+  const submit = ({ name }: Record<string, string>) =>
+    send('POST', homePath(home, '/undelete'), name ? { name } : {}).catch(reword({ name: 'New name' }));
   return (
     <FormDialog title={`Undelete ${home.name}`} action="Undelete home" submit={submit} onClose={onClose}>
       <Field label="New name" name="name" hint="Optional. Needed if another home has its name by now" />
@@ -162,8 +179,12 @@ function Undelete({ home, onClose }: { home: Home; onClose: () => void }) {
 }
 
 function Assign({ home, onClose }: { home: Home; onClose: () => void }) {
-  const submit = ({ user, name }: Record<string, string>) =>
-    send('POST', homePath(home, '/assign'), { user, ...(name && { name }) });
+  const submit = async ({ user, name }: Record<string, string>) => {
+    await requireHome(home, 'user');
+    await send('POST', homePath(home, '/assign'), { user, ...(name && { name }) }).catch(
+      reword({ user: 'User', name: 'New name' }),
+    );
+  };
   return (
     <FormDialog title={`Assign ${home.name}`} action="Assign home" submit={submit} onClose={onClose}>
       <p>The home becomes a persistent home of this user, who can then read its files.</p>

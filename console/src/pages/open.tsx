@@ -1,10 +1,12 @@
 // Sends a visitor back to the address of a session, with access. Nodes redirect here if the visitor has none.
+
 import { useEffect, useState } from 'preact/hooks';
 import { read } from '../api/client';
 import type { Session } from '../api/types';
 import { place } from '../router';
 import { linkTo } from '../session/actions';
 import { isOperator, user } from '../state/login';
+import { ActionButton } from '../ui/action_button';
 import { Heading } from '../ui/show';
 
 /** Key for the time of the last attempt in this tab. */
@@ -38,10 +40,7 @@ export function Open() {
       <Heading title={`Opening ${name}`} />
       {question && (
         <p role="status">
-          {question}{' '}
-          <button type="button" onClick={() => enter().catch(fail)}>
-            Open session
-          </button>
+          {question} <ActionButton onClick={() => enter().catch(fail)}>Open session</ActionButton>
         </p>
       )}
     </>

@@ -1,5 +1,7 @@
 // The files in one save of a home: lists its folders, and puts back or downloads a file or folder.
+
 import { useEffect, useState } from 'preact/hooks';
+import { requireHome } from '../api/as_shown';
 import { request } from '../api/client';
 import type { Home, SavedFolder } from '../api/types';
 import { MAX_DOWNLOAD, Path } from '../session/files';
@@ -7,6 +9,7 @@ import { putBack } from '../session/put_back';
 import { receive, unpack } from '../session/tar';
 import { homePath } from '../state/homes';
 import { bytes, visible } from '../text';
+import { ActionButton } from '../ui/action_button';
 import { download } from '../ui/download';
 
 /** Path that represents the home in `folder`. */
@@ -40,7 +43,9 @@ export function SavedFiles({ home, snapshot }: { home: Home; snapshot: string })
     if (!home.session) throw new Error('Start a session with this home first, or download the file.');
     setError('');
     setProgress(`Putting back ${visible(name)}`);
-    const used = await putBack(home.session, folder.slice(HOME.length + 1), name, await archiveOf(name));
+    const archive = await archiveOf(name);
+    await requireHome(home, 'session');
+    const used = await putBack(home.session, folder.slice(HOME.length + 1), name, archive);
     setProgress(
       used === name ? `${visible(name)} is back.` : `${visible(name)} exists, so it is back as ${visible(used)}.`,
     );
@@ -74,21 +79,19 @@ export function SavedFiles({ home, snapshot }: { home: Home; snapshot: string })
                 {visible(name)}, {bytes(size)}
               </span>
             )}
-            <button
-              type="button"
+            <ActionButton
               onClick={() => restore(name).catch((failure: Error) => setError(failure.message))}
               aria-label={`Put back ${visible(name)}`}
             >
               Put back
-            </button>
-            <button
-              type="button"
+            </ActionButton>
+            <ActionButton
               class="quiet"
               onClick={() => fetchEntry(name, kind).catch((failure: Error) => setError(failure.message))}
               aria-label={`Download ${visible(name)}`}
             >
               Download
-            </button>
+            </ActionButton>
           </li>
         ))}
       </ul>

@@ -1,10 +1,15 @@
 // The user's secrets, and for operators those of templates. The console can write a value, but never read one.
+
 import { useState } from 'preact/hooks';
 import { send } from '../api/client';
+import { reword } from '../api/page_words';
 import type { Secret } from '../api/types';
+import { useHold } from '../leave';
 import { isOperator } from '../state/login';
 import { type Scope, useSecrets } from '../state/secrets';
-import { ask, attempt, Field, FormDialog } from '../ui/dialog';
+import { ActionButton } from '../ui/action_button';
+import { ask, Field, FormDialog, tell } from '../ui/dialog';
+import { RowMenu } from '../ui/row_menu';
 import { Ago, Heading, Panel } from '../ui/show';
 import { type Column, Table } from '../ui/table';
 
@@ -29,19 +34,18 @@ function SecretList({ scope, title, empty }: { scope: Scope; title: string; empt
   const remove = async ({ name }: Secret) => {
     const text = `Sessions that use ${name} keep running, but cannot start again without it.`;
     if (await ask('Delete this secret?', text, 'Delete secret')) {
-      await attempt(() => send('DELETE', pathOf(scope, name)));
-      reload();
+      await send('DELETE', pathOf(scope, name)).finally(reload);
     }
   };
   const buttons = (secret: Secret) => (
-    <>
+    <RowMenu name={secret.name}>
       <button type="button" onClick={() => setEditing(secret.name)} aria-label={`Change ${secret.name}`}>
         Change
       </button>
-      <button type="button" onClick={() => remove(secret)} aria-label={`Delete ${secret.name}`}>
+      <ActionButton onClick={() => remove(secret)} aria-label={`Delete ${secret.name}`}>
         Delete
-      </button>
-    </>
+      </ActionButton>
+    </RowMenu>
   );
   const columns: Column<Secret>[] = [
     { title: 'Name', text: (secret) => secret.name, class: 'name' },
@@ -51,7 +55,7 @@ function SecretList({ scope, title, empty }: { scope: Scope; title: string; empt
       by: (secret) => secret.updatedAt,
       class: 'wide age',
     },
-    { title: 'Actions', show: buttons, class: 'buttons three' },
+    { title: 'Actions', show: buttons, class: 'buttons three menu' },
   ];
   const add = (
     <button type="button" onClick={() => setEditing('')}>
@@ -80,13 +84,18 @@ function SecretList({ scope, title, empty }: { scope: Scope; title: string; empt
 function SetSecret(props: { scope: Scope; name: string; others: Secret[]; onClose: () => void }) {
   // The form would trim the value.
   const [text, setText] = useState('');
+  useHold(text !== '', 'The value of the secret is not saved.');
   const submit = async ({ name = props.name }: Record<string, string>) => {
+    // An empty name or one of dots would change the address of the request.
+    if (!/^[a-z0-9]/i.test(name)) throw new Error('The name must begin with a letter or digit.');
     if (!props.name && props.others.some((other) => other.name === name)) {
       throw new Error(`Secret ${name} exists already. Choose another name, or change that secret.`);
     }
     // As in `regent secret set`, only a single line loses the line breaks after it.
     const value = text.replace(/^([^\n]*)\n+$/, '$1');
-    await send('PUT', pathOf(props.scope, name), { value });
+    await send('PUT', pathOf(props.scope, name), { value }).catch(reword({ name: 'Name', value: 'Value' }));
+    if (props.name)
+      tell(`Secret ${name} was changed. Running and paused sessions keep the old value until you restart them.`);
   };
   const title = props.name ? `Change ${props.name}` : 'Add a secret';
   return (

@@ -1,20 +1,24 @@
 // The saves and snapshots of a home: makes, browses, restores, copies, downloads and deletes them.
+
 import { useEffect, useState } from 'preact/hooks';
+import { requireHome, requireSnapshot } from '../api/as_shown';
 import { request, send } from '../api/client';
+import { inPageWords, reword } from '../api/page_words';
 import type { Home, Snapshot } from '../api/types';
 import { homePath } from '../state/homes';
 import { isAdmin } from '../state/login';
 import { bytes } from '../text';
+import { ActionButton } from '../ui/action_button';
 import { ask, Dialog, Field, Form, FormDialog } from '../ui/dialog';
 import { download } from '../ui/download';
 import { Ago } from '../ui/show';
 import { SavedFiles } from './saved_files';
 
 export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }) {
-  const [copying, setCopying] = useState('');
+  const [isCopying, setCopying] = useState(false);
   const [status, setStatus] = useState('');
   const [error, setError] = useState('');
-  const [browsing, setBrowsing] = useState('');
+  const [browsing, setBrowsing] = useState<Snapshot | null>(null);
   const [saves, setSaves] = useState<Snapshot[]>([]);
   // The page reads `home` again after each of its events.
   useEffect(() => {
@@ -28,21 +32,31 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
     return () => stop.abort();
   }, [home]);
 
-  const revert = async (snapshot: string) => {
+  /** Sends a request about a save, unless its name or that of the home now means another one. */
+  const change = async (save: Snapshot, method: string, path: string, body?: object) => {
+    await Promise.all([requireHome(home), requireSnapshot(home, save)]);
+    await send(method, path, body);
+  };
+  const revert = async (save: Snapshot) => {
     const restart = home.session ? ` Session ${home.session} restarts.` : '';
-    const text = `Home ${home.name} gets the files of snapshot ${snapshot}. Its current files become a new snapshot.${restart}`;
+    const text = `Home ${home.name} gets the files of snapshot ${save.name}. Its current files become a new snapshot.${restart}`;
     if (!(await ask('Revert this home?', text, 'Revert home'))) return;
-    await send('POST', homePath(home, '/revert'), { snapshot });
-    setBrowsing('');
+    await requireHome(home, 'session');
+    await change(save, 'POST', homePath(home, '/revert'), { snapshot: save.name });
+    setBrowsing(null);
   };
-  const remove = async (snapshot: string) => {
-    const text = `The files of snapshot ${snapshot} are lost for good.`;
+  const remove = async (save: Snapshot) => {
+    const text = `The files of snapshot ${save.name} are lost for good.`;
     if (!(await ask('Delete this snapshot?', text, 'Delete snapshot'))) return;
-    await send('DELETE', homePath(home, '/snapshots', { snapshot }));
-    setBrowsing('');
+    await change(save, 'DELETE', homePath(home, '/snapshots', { snapshot: save.name }));
+    setBrowsing(null);
   };
-  const dismiss = () => send('DELETE', homePath(home, '/notices')).catch((failure: Error) => setError(failure.message));
-  const fetchArchive = async (snapshot: string) => {
+  const take = async ({ snapshot }: Record<string, string>) => {
+    await requireHome(home);
+    await send('POST', homePath(home, '/save'), { snapshot }).catch(reword({ snapshot: 'Name' }));
+  };
+  const dismiss = () => run(send('DELETE', homePath(home, '/notices')));
+  const fetchArchive = async ({ name: snapshot }: Snapshot) => {
     let received = 0;
     const counter = new TransformStream<Uint8Array, Uint8Array>({
       transform(piece, output) {
@@ -56,7 +70,7 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
   };
   const actions = {
     Revert: revert,
-    Copy: async (snapshot: string) => setCopying(snapshot),
+    Copy: async () => setCopying(true),
     Export: fetchArchive,
   };
   // Only an admin can delete an automatic save.
@@ -65,15 +79,18 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
       ? { ...actions, Delete: remove }
       : actions;
   // A message in the corner would be behind this dialog.
-  const run = (action: Promise<void>) => {
+  const run = (action: Promise<unknown>) => {
     setError('');
-    action.catch((failure: Error) => setError(failure.message)).finally(() => setStatus(''));
+    return action
+      .catch(reword())
+      .catch((failure: Error) => setError(failure.message))
+      .finally(() => setStatus(''));
   };
 
-  if (browsing && !copying) {
+  if (browsing && !isCopying) {
     return (
-      <Dialog title={`Files of ${home.name}@${browsing}`} onClose={onClose}>
-        <SavedFiles home={home} snapshot={browsing} />
+      <Dialog title={`Files of ${home.name}@${browsing.name}`} onClose={onClose}>
+        <SavedFiles home={home} snapshot={browsing.name} />
         {status && <p role="status">{status}</p>}
         {error && (
           <p class="error" role="alert">
@@ -82,28 +99,25 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
         )}
         <div class="actions">
           <span class="muted">The whole save:</span>
-          {Object.entries(actionsOf(browsing)).map(([label, action]) => (
-            <button
-              type="button"
-              class="quiet"
-              onClick={() => run(action(browsing))}
-              aria-label={`${label} ${browsing}`}
-            >
+          {Object.entries(actionsOf(browsing.name)).map(([label, action]) => (
+            <ActionButton class="quiet" onClick={() => run(action(browsing))} aria-label={`${label} ${browsing.name}`}>
               {label}
-            </button>
+            </ActionButton>
           ))}
-          <button type="button" onClick={() => setBrowsing('')}>
+          <button type="button" onClick={() => setBrowsing(null)}>
             Back to the history
           </button>
         </div>
       </Dialog>
     );
   }
-  if (copying) {
+  if (browsing) {
     const copy = ({ name }: Record<string, string>) =>
-      send('POST', homePath(home, '/clone'), { name, snapshot: copying });
+      change(browsing, 'POST', homePath(home, '/clone'), { name, snapshot: browsing.name }).catch(
+        reword({ name: 'Name' }),
+      );
     return (
-      <FormDialog title={`Copy ${home.name}@${copying}`} action="Copy home" submit={copy} onClose={onClose}>
+      <FormDialog title={`Copy ${home.name}@${browsing.name}`} action="Copy home" submit={copy} onClose={onClose}>
         <Field label="Name of the new home" name="name" required />
       </FormDialog>
     );
@@ -123,7 +137,7 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
       </p>
       {(error || home.saveError) && (
         <p class="error" role="alert">
-          {error || home.saveError}
+          {error || inPageWords(home.saveError ?? '')}
         </p>
       )}
       {home.skipped && <p class="error">Not saved: {home.skipped}</p>}
@@ -132,28 +146,22 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
           {home.notices.map((notice) => (
             <p key={notice}>{notice}</p>
           ))}
-          <button type="button" onClick={dismiss}>
-            Dismiss
-          </button>
+          <ActionButton onClick={dismiss}>Dismiss</ActionButton>
         </div>
       )}
-      <Form
-        action="Take snapshot"
-        submit={({ snapshot }) => send('POST', homePath(home, '/save'), { snapshot })}
-        onCancel={onClose}
-      >
+      <Form action="Take snapshot" submit={take} onCancel={onClose}>
         <Field label="Name of a new snapshot" name="snapshot" required />
       </Form>
       <ol class="saves">
-        {saves.map(({ name, createdAt, bytes: size, exact, partial, atRisk }) => (
-          <li key={name}>
+        {saves.map((save) => (
+          <li key={save.name}>
             <p>
-              <strong>{name}</strong>, {bytes(size)}, <Ago time={createdAt} />
-              {!exact && '. Files changed during this save.'}
+              <strong>{save.name}</strong>, {bytes(save.bytes)}, <Ago time={save.createdAt} />
+              {!save.exact && '. Files changed during this save.'}
             </p>
-            {partial && <p class="error">It lacks files that could not be saved.</p>}
-            {atRisk && <p class="error">It may be damaged, or its store is offline.</p>}
-            <button type="button" onClick={() => setBrowsing(name)} aria-label={`Browse ${name}`}>
+            {save.partial && <p class="error">It lacks files that could not be saved.</p>}
+            {save.atRisk && <p class="error">It may be damaged, or its store is offline.</p>}
+            <button type="button" onClick={() => setBrowsing(save)} aria-label={`Browse ${save.name}`}>
               Browse
             </button>
           </li>

@@ -1,11 +1,14 @@
 // Actions on a session, and the rules when they are possible.
+
 import { useState } from 'preact/hooks';
 import { send } from '../api/client';
+import { reword } from '../api/page_words';
 import type { Session, Template } from '../api/types';
 import { go, to } from '../router';
 import { isOperator, user } from '../state/login';
 import { findTemplate, SizeField } from '../template';
 import { withLocalTimes } from '../text';
+import { ActionButton } from '../ui/action_button';
 import { ask, attempt, FormDialog } from '../ui/dialog';
 import { stateOf } from './status';
 
@@ -109,18 +112,18 @@ export async function linkTo(name: string, port?: number): Promise<string> {
   return url;
 }
 
-export async function hibernate(session: Session): Promise<void> {
-  await attempt(() => send('PUT', path(session, 'hibernate')));
+function hibernate(session: Session): Promise<unknown> {
+  return change('PUT', session, '/hibernate');
 }
 
-export async function wake(session: Session): Promise<void> {
-  await attempt(() => send('PUT', path(session, 'wake')));
+function wake(session: Session): Promise<unknown> {
+  return change('PUT', session, '/wake');
 }
 
-export async function restart(session: Session): Promise<void> {
+async function restart(session: Session): Promise<void> {
   const text = `This ends the program of session ${session.name} and starts it again. Its address and home directory are kept.`;
   if (hasEnded(session) || (await ask('Restart this session?', text, 'Restart session'))) {
-    await attempt(() => send('POST', path(session, 'restart')));
+    await change('POST', session, '/restart');
   }
 }
 
@@ -128,37 +131,38 @@ export async function restart(session: Session): Promise<void> {
 export function NextAction({ session, next }: { session: Session; next: NonNullable<Session['next']> }) {
   const { request, label } = next;
   const explanation = withLocalTimes(next.explanation);
-  const perform = async () => {
+  const perform = async (): Promise<unknown> => {
     if (request === 'wake') return wake(session);
     const leavesFiles = request === 'fromSave' || request === 'emptyHome';
     if (leavesFiles && !(await ask(`${label}?`, `${explanation} ${KEPT[request]}`, 'Continue'))) return;
-    await attempt(() => send('POST', path(session, 'restart'), request === 'restart' ? {} : { [request]: true }));
+    return change('POST', session, '/restart', request === 'restart' ? {} : { [request]: true });
   };
   return (
     <section class={`attention next ${request === 'wake' ? 'calm' : 'warning'}`} aria-label="Next step">
       <p>{explanation}</p>
       {label && request !== 'none' && (
-        <button type="button" class="primary" onClick={perform}>
+        <ActionButton class="primary" onClick={perform}>
           {label}
-        </button>
+        </ActionButton>
       )}
     </section>
   );
 }
 
 function Update({ session }: { session: Session }) {
-  const [isOpen, setOpen] = useState(false);
+  /** The session at the time when the dialog opened. */
+  const [named, setNamed] = useState<Session | null>(null);
   const template = findTemplate(session.template);
   if (!template) return null;
   const submit = ({ size }: Record<string, string>) =>
-    send('POST', path(session, 'restart'), { update: true, ...(size && { size }) });
+    change('POST', named!, '/restart', { update: true, ...(size && { size }) });
   return (
     <>
-      <button type="button" onClick={() => setOpen(true)} aria-label={`Update ${session.name}`}>
+      <button type="button" onClick={() => setNamed(session)} aria-label={`Update ${session.name}`}>
         Update
       </button>
-      {isOpen && (
-        <FormDialog title="Update this session?" action="Update session" submit={submit} onClose={() => setOpen(false)}>
+      {named && (
+        <FormDialog title="Update this session?" action="Update session" submit={submit} onClose={() => setNamed(null)}>
           <p>
             This ends the program of session {session.name} and starts it with the current template. Its address and
             home directory are kept.
@@ -172,7 +176,7 @@ function Update({ session }: { session: Session }) {
 
 async function remove(session: Session): Promise<void> {
   if (await ask('Delete this session?', deleteText(session), 'Delete session')) {
-    await attempt(() => send('DELETE', path(session)));
+    await change('DELETE', session);
   }
 }
 
@@ -191,9 +195,9 @@ export function SessionButtons({ session, inRow }: { session: Session; inRow?: b
   // Each tool has its own button on the page of the session.
   const hasPage = isReachable && !main.displayName && (isPage(main) || desktopPort(session) === 0);
   const opener = hasPage && (
-    <button type="button" class="primary" onClick={() => open(session)} aria-label={`Open ${session.name}`}>
+    <ActionButton class="primary" onClick={() => open(session)} aria-label={`Open ${session.name}`}>
       Open
-    </button>
+    </ActionButton>
   );
   if (isGuest(session)) return <>{opener}</>;
   return (
@@ -210,25 +214,25 @@ export function SessionButtons({ session, inRow }: { session: Session; inRow?: b
         </button>
       )}
       {canHibernate(session) && (
-        <button type="button" onClick={() => hibernate(session)} aria-label={`Hibernate ${session.name}`}>
+        <ActionButton onClick={() => hibernate(session)} aria-label={`Hibernate ${session.name}`}>
           Hibernate
-        </button>
+        </ActionButton>
       )}
       {state === 'hibernated' && inRow && (
-        <button type="button" onClick={() => wake(session)} aria-label={`Wake ${session.name}`}>
+        <ActionButton onClick={() => wake(session)} aria-label={`Wake ${session.name}`}>
           Wake
-        </button>
+        </ActionButton>
       )}
       {canRestart(session) && Boolean(inRow) === hasEnded(session) && (
-        <button type="button" onClick={() => restart(session)} aria-label={`Restart ${session.name}`}>
+        <ActionButton onClick={() => restart(session)} aria-label={`Restart ${session.name}`}>
           Restart
-        </button>
+        </ActionButton>
       )}
       {canRestart(session) && !inRow && <Update session={session} />}
       {canDelete(session) && (
-        <button type="button" onClick={() => remove(session)} aria-label={`Delete ${session.name}`}>
+        <ActionButton onClick={() => remove(session)} aria-label={`Delete ${session.name}`}>
           Delete
-        </button>
+        </ActionButton>
       )}
     </>
   );
@@ -238,6 +242,7 @@ function specOf(session: Session) {
   return findTemplate(session.template)?.manifest.spec;
 }
 
-function path(session: Session, action?: string): string {
-  return `/sessions/${session.name}${action ? `/${action}` : ''}?id=${session.id}`;
+/** Sends a request about a session. The id protects a later session with this name. */
+export function change(method: string, session: Session, action = '', body?: object): Promise<unknown> {
+  return send(method, `/sessions/${session.name}${action}?id=${session.id}`, body).catch(reword());
 }

@@ -1,10 +1,11 @@
 // Actions on all selected sessions.
+
 import { useState } from 'preact/hooks';
-import { send } from '../api/client';
 import type { Session } from '../api/types';
 import { plural } from '../text';
+import { ActionButton } from '../ui/action_button';
 import { ask, tell } from '../ui/dialog';
-import { canDelete, canHibernate, canRestart } from './actions';
+import { canDelete, canHibernate, canRestart, change } from './actions';
 
 /** Requests at the same time. Browsers open six connections to a node, and the event stream needs one. */
 const PARALLEL = 4;
@@ -43,19 +44,18 @@ const ACTIONS: Action[] = [
 /** Each button applies to those of the sessions whose state allows it. Sessions for which it fails stay selected. */
 export function BulkActions({ sessions, select }: { sessions: readonly Session[]; select: (names: string[]) => void }) {
   const [busy, setBusy] = useState(false);
-  const run = async (action: Action, names: string[]) => {
+  const run = async (action: Action, targets: Session[]) => {
+    const names = targets.map((session) => session.name);
     const title = `${action.name} ${plural(names.length, 'session')}`;
     const listed = names.slice(0, NAMED).join(', ') + (names.length > NAMED ? ` and ${names.length - NAMED} more` : '');
     if (action.effect && !(await ask(`${title}?`, `${listed}. ${action.effect}`, title))) return;
     setBusy(true);
     const failures = new Map<string, string>();
-    // The ids protect later sessions with these names.
-    const ids = new Map(sessions.map((session) => [session.name, session.id]));
-    const queue = names.values();
+    const queue = targets.values();
     const work = async () => {
-      for (const name of queue) {
-        const path = `/sessions/${name}${action.path}?id=${ids.get(name)}`;
-        await send(action.method, path).catch((error) => failures.set(name, `${name}: ${error.message}`));
+      for (const session of queue) {
+        const fail = (error: Error) => failures.set(session.name, `${session.name}: ${error.message}`);
+        await change(action.method, session, action.path).catch(fail);
       }
     };
     await Promise.all(Array.from({ length: PARALLEL }, work));
@@ -68,12 +68,12 @@ export function BulkActions({ sessions, select }: { sessions: readonly Session[]
     <div class="bulk actions" role="group" aria-label="Selected sessions">
       <strong>{sessions.length.toLocaleString('en')} selected</strong>
       {ACTIONS.map((action) => {
-        const names = sessions.filter(action.applies).map((session) => session.name);
+        const targets = sessions.filter(action.applies);
         return (
-          names.length > 0 && (
-            <button type="button" disabled={busy} onClick={() => run(action, names)}>
+          targets.length > 0 && (
+            <ActionButton disabled={busy} onClick={() => run(action, targets)}>
               {action.name}
-            </button>
+            </ActionButton>
           )
         );
       })}

@@ -1,14 +1,18 @@
 // The first tab of a session: how to reach it, what it uses, its settings, and what happened to it.
+
 import type { ComponentChildren } from 'preact';
 import { useEffect, useState } from 'preact/hooks';
+import { requireSession } from '../api/as_shown';
 import { poll, send, stale } from '../api/client';
+import { reword } from '../api/page_words';
 import type { Session, SessionUsage, TimelineEntry } from '../api/types';
 import { go, to } from '../router';
 import { isOperator, user } from '../state/login';
 import { findTemplate, sizeOf, titleOf } from '../template';
 import { bytes, cores, quantity, withLocalTimes } from '../text';
+import { ActionButton } from '../ui/action_button';
 import { Chart } from '../ui/chart';
-import { attempt, Field, Form } from '../ui/dialog';
+import { Field, Form } from '../ui/dialog';
 import { Ago, Copy, Facts, Panel } from '../ui/show';
 import { hasEnded, isGuest, isPage, isTcp, mayExec, open, type Port, portsOf, toolsOf } from './actions';
 import { exitText } from './status';
@@ -97,9 +101,9 @@ function Tools({ session }: { session: Session }) {
     <section class="panel tools" aria-label="Tools">
       <div>
         {tools.map((port) => (
-          <button type="button" class="primary" onClick={() => open(session, port)}>
+          <ActionButton class="primary" onClick={() => open(session, port)}>
             {port.displayName}
-          </button>
+          </ActionButton>
         ))}
         {hasShell && (
           <button type="button" class="primary" onClick={() => go(to(['sessions', session.name, 'terminal']))}>
@@ -162,14 +166,9 @@ function PortRow({ session, port, address }: { session: Session; port: Port; add
         </span>
       </span>
       {isPage(port) && (
-        <button
-          type="button"
-          class="link"
-          onClick={() => open(session, port)}
-          aria-label={`New tab for port ${number}`}
-        >
+        <ActionButton class="link" onClick={() => open(session, port)} aria-label={`New tab for port ${number}`}>
           New tab
-        </button>
+        </ActionButton>
       )}
       {address && <Copy text={address} />}
       {!isTcp(port) && <small>Only TCP ports open through Regent.</small>}
@@ -267,8 +266,10 @@ function Sharing({ session }: { session: Session }) {
   const [round, setRound] = useState(0);
   const { users = [], groups = [] } = session.sharedWith ?? {};
   const guests = [...users.map((name) => ['user', name] as const), ...groups.map((name) => ['group', name] as const)];
-  const change = (action: string, kind: string, name?: string) =>
-    send('POST', `/sessions/${session.name}/${action}`, { [kind]: name });
+  const change = async (action: string, kind: string, name?: string) => {
+    await requireSession(session);
+    await send('POST', `/sessions/${session.name}/${action}`, { [kind]: name }).catch(reword({ [kind]: 'Name' }));
+  };
   return (
     <Panel title="Sharing">
       <ul class="rows">
@@ -277,14 +278,13 @@ function Sharing({ session }: { session: Session }) {
             <span>
               <strong>{name}</strong> <span class="muted">{kind}</span>
             </span>
-            <button
-              type="button"
+            <ActionButton
               class="link"
-              onClick={() => attempt(() => change('unshare', kind, name))}
+              onClick={() => change('unshare', kind, name)}
               aria-label={`Remove ${kind} ${name}`}
             >
               Remove
-            </button>
+            </ActionButton>
           </li>
         ))}
         <li>

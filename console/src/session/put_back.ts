@@ -1,5 +1,7 @@
 // Copies a file or folder from a save into the home of a session. It arrives in a new folder, and then gets a name that is free.
+
 import { request } from '../api/client';
+import { holdTab } from '../leave';
 import { runOnce } from './exec';
 
 /** Creates the folder `$1` of the home and a new one in it, and prints that. */
@@ -17,6 +19,7 @@ echo "There are too many restored copies of $2. Delete or rename some." >&2; exi
 export async function putBack(session: string, folder: string, name: string, archive: Blob): Promise<string> {
   const shell = (script: string, ...words: string[]) => runOnce(session, ['sh', '-c', script, 'sh', ...words]);
   const staging = (await shell(PREPARE, folder)).trimEnd();
+  const release = holdTab();
   try {
     await request(`/sessions/${session}/files?${new URLSearchParams({ path: staging })}`, {
       method: 'PUT',
@@ -26,5 +29,6 @@ export async function putBack(session: string, folder: string, name: string, arc
     return await shell(MOVE, staging, name, stem, extension);
   } finally {
     await shell('case $1 in */.put-back.??????) rm -rf -- "$1" ;; esac', staging).catch(() => {});
+    release();
   }
 }
