@@ -1,12 +1,13 @@
 // The templates from which a user can start sessions. This is the first page of users.
-import { useEffect, useState } from 'preact/hooks';
-import type { Session, Template } from '../api/types';
+
+import { useEffect, useRef, useState } from 'preact/hooks';
+import { reword } from '../api/page_words';
+import type { Template } from '../api/types';
 import { go, place, setQuery, to } from '../router';
-import { isCurrent } from '../session/actions';
 import { OwnSessions, SharedSessions } from '../session/cards';
-import { createWithUsualName } from '../session/create';
-import { readTemplate, sessions, templates } from '../state/live';
-import { isOperator, user } from '../state/login';
+import { findOrCreate } from '../session/create';
+import { readTemplate, templates } from '../state/live';
+import { isOperator } from '../state/login';
 import { categoryOf, matchesTemplate, resourcesOf, sizeOf, TemplateIcon, titleOf } from '../template';
 import { attempt } from '../ui/dialog';
 import { Search } from '../ui/filters';
@@ -76,25 +77,27 @@ function startsAtOnce({ manifest: { spec }, unavailable }: Template): boolean {
   return Boolean(spec.persistentHome) && !unavailable && (spec.parameters ?? []).every((one) => one.default != null);
 }
 
-/** Goes to the user's session of a template. Creates it if she has none. */
-async function start(template: Template): Promise<void> {
-  const login = user.value?.username ?? '';
-  const isOwn = (one: Session) => one.user === login && one.template === template.name && isCurrent(one);
-  const session = sessions.all.value.find(isOwn) ?? (await createWithUsualName(template.name));
-  go(to(['sessions', session.name]));
-}
-
 function Card({ template }: { template: Template }) {
   const form = to(['new'], { template: template.name });
+  const tile = useRef<HTMLLIElement>(null);
   const [isStarting, setStarting] = useState(false);
-  const click = (event: MouseEvent) => {
+  /** Name of the deleted session that still has the home. */
+  const [ending, setEnding] = useState('');
+  const start = async () => {
+    const session = await findOrCreate(template.name, ({ name }) => setEnding(name)).catch(reword());
+    // The user may have gone to other work during the wait.
+    if (tile.current?.isConnected) go(session ? to(['sessions', session.name]) : form);
+  };
+  const click = async (event: MouseEvent) => {
     event.preventDefault();
-    if (isStarting) return;
+    if (isStarting || event.detail > 1) return;
     setStarting(true);
-    void attempt(() => start(template)).finally(() => setStarting(false));
+    await attempt(start);
+    setStarting(false);
+    setEnding('');
   };
   return (
-    <li>
+    <li ref={tile}>
       <a href={form} {...(startsAtOnce(template) && { onClick: click })} aria-busy={isStarting}>
         <TemplateIcon name={template.name} template={template} />
         <div>
@@ -103,7 +106,7 @@ function Card({ template }: { template: Template }) {
             {categoryOf(template)} · {sizeOf(resourcesOf(template))}
           </small>
         </div>
-        <p>{template.manifest.spec.description}</p>
+        <p>{ending ? `Waiting for session ${ending} to end` : template.manifest.spec.description}</p>
         {template.unavailable && (
           <p>
             <strong>Unavailable:</strong> no machine can run it.

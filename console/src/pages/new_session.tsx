@@ -1,9 +1,12 @@
 // Starts a session from a template.
+
 import { useState } from 'preact/hooks';
 import { send } from '../api/client';
+import { reword } from '../api/page_words';
 import type { Home, Session, Template } from '../api/types';
+import { useHold } from '../leave';
 import { go, place, to } from '../router';
-import { createWithUsualName } from '../session/create';
+import { createWithUsualName, isOnlyInTrash } from '../session/create';
 import { useHomes } from '../state/homes';
 import { isOperator, user } from '../state/login';
 import { useSecrets } from '../state/secrets';
@@ -14,6 +17,27 @@ import { Heading } from '../ui/show';
 
 const FROM_TEMPLATE = 'from the template';
 const GIB = 2 ** 30;
+/** Labels of the fields of the request, for its errors. */
+const LABELS = {
+  name: 'Name',
+  size: 'Size',
+  'resources.cpu': 'CPU cores',
+  'resources.memory': 'Memory',
+  'resources.disk': 'Disk',
+  persistentHome: 'Keep the home directory',
+  home: 'Home',
+  idleTimeout: 'Hibernate when unused for',
+  maxSessionDuration: 'End after',
+  tags: 'Tags',
+  image: 'Image',
+  user: 'Owner',
+  restart: 'Restart policy',
+  onHostLost: 'If its machine is lost',
+  'placement.region': 'Region',
+  'placement.labels': 'Labels of the agent',
+  env: 'Environment variables',
+  secrets: 'Environment variables',
+};
 
 type Parameter = NonNullable<Template['manifest']['spec']['parameters']>[number];
 
@@ -44,7 +68,10 @@ function SessionForm({ template }: { template: Template }) {
   const { cpu, memory, disk } = resourcesOf(template, entered.size);
   const isKept = entered.persistentHome ? entered.persistentHome === 'yes' : Boolean(spec.persistentHome);
   const isErased = entered.persistentHome ? !isKept : spec.persistentHome === false;
+  const [hasText, setHasText] = useState(false);
+  useHold(hasText, 'The settings that you have entered will be lost.');
   const track = (event: Event) => {
+    if (event.target instanceof HTMLInputElement) setHasText(true);
     const { name, value } = event.target as HTMLInputElement;
     if (['home', 'persistentHome', 'size', 'user'].includes(name)) setEntered({ ...entered, [name]: value.trim() });
   };
@@ -53,7 +80,8 @@ function SessionForm({ template }: { template: Template }) {
     const isLikeTile = spec.persistentHome && isKept && !values.name && !values.user;
     const session = await (isLikeTile
       ? createWithUsualName(template.name, body)
-      : send<Session>('POST', '/sessions', body));
+      : send<Session>('POST', '/sessions', body)
+    ).catch(reword(LABELS));
     go(to(['sessions', session.name]));
   };
   return (
@@ -193,6 +221,12 @@ function HomeNote({ name, template, owner }: { name: string; template: Template;
   return (
     <>
       <p class={isUsable ? 'attention calm' : 'attention'}>{text}</p>
+      {isOnlyInTrash(name, homes) && (
+        <p class="attention warning">
+          A home of this name is in the trash. <a href={to(['homes'], { q: `${name}~` })}>Undelete it</a> first if you
+          want to continue with its files.
+        </p>
+      )}
       {others.length > 0 && (
         <p>
           <small>Other homes that you can enter: {others.map((home) => home.name).join(', ')}</small>
