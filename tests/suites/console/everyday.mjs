@@ -67,10 +67,11 @@ await test('everyday', async (page) => {
   const stored = (await must('GET', '/templates/database')).manifest;
   assert.deepEqual([stored.spec.displayName, stored.spec.icon], ['Ledger', `data:image/svg+xml;base64,${btoa(ICON)}`]);
   await page.getByRole('link', { name: 'database' }).click();
-  await manifest.waitFor();
+  await manifest.fill(`${await manifest.inputValue()}# edited\n`);
   await must('PUT', '/templates/database', { ...stored, spec: { ...stored.spec, description: 'Keeps accounts.' } });
   await button('Save template').click();
   await page.getByRole('alert').getByText('has changed since you opened it').waitFor();
+  await button('Discard my text').click();
 
   // The catalogue is the first page of a user.
   await logIn(tokens.alice);
@@ -191,7 +192,8 @@ await test('everyday', async (page) => {
   await page.getByLabel('Home', { exact: true }).fill('drafts');
   await page.getByText('Home drafts is in use by session spare').waitFor();
   await checkAccess(page);
-  await visit(page, 'Homes');
+  await page.getByRole('link', { name: 'Homes' }).click();
+  await button('Leave').click();
   await row('drafts').getByRole('link', { name: 'spare' }).click();
   await fact(/^Home/).getByRole('link', { name: 'drafts' }).waitFor();
 
@@ -219,7 +221,7 @@ await test('everyday', async (page) => {
 
   // A persistent home outlives its session, until its owner deletes it.
   await visit(page, 'Homes');
-  await button('Delete drafts').waitFor();
+  await button('Actions for drafts').waitFor();
   await checkAccess(page);
   await checkWidth(page);
   await page.setViewportSize({ width: 1280, height: 800 });

@@ -1,5 +1,5 @@
 import { expect, test } from 'vitest';
-import { manifestOf } from './templates';
+import { manifestOf } from './template_editor';
 
 test('a manifest is YAML or JSON, and takes the chosen icon', async () => {
   expect(await manifestOf('{"spec": {"icon": "a"}}')).toEqual({ spec: { icon: 'a' } });
