@@ -1,91 +1,68 @@
-// The files of a session: lists folders, and transfers files as tar archives.
-import { useEffect, useState } from 'preact/hooks';
+// The files of a session: lists folders, changes their entries, and transfers files as tar archives.
+import { useEffect, useRef, useState } from 'preact/hooks';
 import { request } from '../api/client';
 import type { Session } from '../api/types';
 import { bytes, visible } from '../text';
-import { ask, attempt, tell } from '../ui/dialog';
+import { ActionButton } from '../ui/action_button';
+import { ask, attempt, Field, FormDialog, tell } from '../ui/dialog';
 import { download as save } from '../ui/download';
+import { RowMenu } from '../ui/row_menu';
 import { Ago } from '../ui/show';
 import { type Column, Table } from '../ui/table';
-import { runReadOnly } from './exec';
-import { pack, receive, unpack } from './tar';
+import { createFolder, type Entry, HOME, type Listing, list, portable, remove, rename, resolve } from './folders';
+import { receive, unpack } from './tar';
+import { useUpload } from './use_upload';
 
-/** Prints the folder, and then the type, size, time and name of each entry. Works with busybox and coreutils. */
-const LIST = 'cd -- "${1:-$HOME}" && pwd || exit 1; stat -c "%f %s %Y %n" -- .[!.]* * 2> /dev/null; exit 0';
-/** Bits of `%f` that contain the type, and the type of a folder. */
-const TYPE_MASK = 0xf000;
-const FOLDER = 0x4000;
 /** The browser holds a download until it is complete, and a session could send one without end. */
 export const MAX_DOWNLOAD = 2 * 2 ** 30;
 
-interface Entry {
-  name: string;
-  isFolder: boolean;
-  size: number;
-  /** Null if the time is out of range. */
-  changed: string | null;
-}
-
-/** Parses the output of the command above. */
-export function parseList(output: string): { folder: string; entries: Entry[] } {
-  const [folder = '', ...lines] = output.split('\n');
-  const entries: Entry[] = [];
-  for (const line of lines) {
-    const [, mode, size, time, name] = /^([0-9a-f]+) (\d+) (-?\d+) (.+)$/.exec(line) ?? [];
-    if (!name) continue;
-    const isFolder = (parseInt(mode!, 16) & TYPE_MASK) === FOLDER;
-    entries.push({ name, isFolder, size: Number(size), changed: new Date(Number(time) * 1000).toJSON() });
-  }
-  return { folder, entries };
+/** A dialog that asks for a name. */
+interface Naming {
+  title: string;
+  action: string;
+  value: string;
+  apply: (name: string) => Promise<void>;
 }
 
 export function Files({ session, shown }: { session: Session; shown: boolean }) {
-  const [folder, setFolder] = useState('');
-  const [home, setHome] = useState('');
-  const [entries, setEntries] = useState<Entry[]>([]);
-  const [status, setStatus] = useState('Loading');
-  const isRunning = session.programRuns === true;
+  const { listing, status, open, refresh } = useListing(session, shown);
+  const [naming, setNaming] = useState<Naming | null>(null);
+  const upload = useUpload(session);
+  if (!session.programRuns)
+    return <p class="empty">Files are available while the session runs. This one is {session.state}.</p>;
 
-  const read = async (path: string) => parseList(await runReadOnly(session.name, ['sh', '-c', LIST, 'list', path]));
-  const list = async (path: string) => {
-    try {
-      const found = await read(path);
-      setFolder(found.folder);
-      if (!path) setHome(found.folder);
-      setEntries(found.entries);
-      setStatus(found.entries.length ? '' : 'This folder is empty.');
-    } catch (error) {
-      // The table shows the status only while it is empty.
-      if (entries.length) tell((error as Error).message, true);
-      else setStatus((error as Error).message);
-    }
+  const { home = '', folder: absolute = '', entries = [] } = listing ?? {};
+  const folder = listing ? portable(absolute, home) : HOME;
+  const download = async (entry: Entry) => {
+    const query = new URLSearchParams({ path: await resolve(session, folder, entry.name) });
+    const archive = await receive((await request(`/sessions/${session.name}/files?${query}`)).body!, MAX_DOWNLOAD);
+    const file = entry.isFolder ? undefined : (await unpack(archive))[0];
+    save(file?.content ?? archive, file ? entry.name : `${entry.name}.tar`);
   };
-  useEffect(() => {
-    if (isRunning && shown) void list(folder);
-  }, [session.name, isRunning, shown]);
-  if (!isRunning) return <p class="empty">Files are available while the session runs. This one is {session.state}.</p>;
-
-  const address = (path: string) => `/sessions/${session.name}/files?path=${encodeURIComponent(path)}`;
-  const below = (name: string) => `${folder.replace(/\/$/, '')}/${name}`;
-  const download = (entry: Entry) =>
-    attempt(async () => {
-      const archive = await receive((await request(address(below(entry.name)))).body!, MAX_DOWNLOAD);
-      const file = entry.isFolder ? undefined : (await unpack(archive))[0];
-      save(file?.content ?? archive, file ? entry.name : `${entry.name}.tar`);
+  const uploadChosen = (input: HTMLInputElement) => {
+    const files = [...(input.files ?? [])];
+    // Otherwise the browser ignores the next choice of the same files.
+    input.value = '';
+    if (files.length) void attempt(() => upload.start(folder, files)).then(refresh);
+  };
+  const askAndRemove = async (entry: Entry) => {
+    const { kind, text } = describeRemoval(entry);
+    if (await ask(`Delete this ${kind}?`, text, `Delete ${kind}`))
+      await remove(session, folder, entry).finally(refresh);
+  };
+  const startRenaming = ({ name }: Entry) =>
+    setNaming({
+      title: `Rename ${visible(name)}`,
+      action: 'Rename',
+      value: name,
+      apply: async (newName) => (newName === name ? undefined : rename(session, folder, name, newName)),
     });
-  const upload = (input: HTMLInputElement) =>
-    attempt(async () => {
-      const chosen = [...(input.files ?? [])].map((file) => ({ name: file.name, content: file }));
-      // Otherwise the browser ignores the next choice of the same files.
-      input.value = '';
-      if (!chosen.length) return;
-      // The table can be older than the folder.
-      const present = (await read(folder)).entries.map((entry) => entry.name);
-      const replaced = chosen.map((file) => file.name).filter((name) => present.includes(name));
-      const question = `This folder already has ${visible(replaced.join(', '))}.`;
-      if (replaced.length && !(await ask('Replace existing files?', question, 'Replace'))) return;
-      await request(address(folder), { method: 'PUT', body: pack(chosen) });
-      await list(folder);
+  const startFolder = () =>
+    setNaming({
+      title: 'New folder',
+      action: 'Create folder',
+      value: '',
+      apply: (name) => createFolder(session, folder, name),
     });
 
   const columns: Column<Entry>[] = [
@@ -93,7 +70,7 @@ export function Files({ session, shown }: { session: Session; shown: boolean }) 
       title: 'Name',
       show: (entry) =>
         entry.isFolder ? (
-          <button type="button" class="link" onClick={() => list(below(entry.name))}>
+          <button type="button" class="link" onClick={() => open(`${folder.replace(/\/$/, '')}/${entry.name}`)}>
             {visible(entry.name)}/
           </button>
         ) : (
@@ -105,7 +82,7 @@ export function Files({ session, shown }: { session: Session; shown: boolean }) 
     },
     {
       title: 'Size',
-      show: (entry) => (entry.isFolder ? '' : bytes(entry.size)),
+      show: (entry) => (entry.isLink ? 'link' : entry.isFolder ? '' : bytes(entry.size)),
       by: (entry) => entry.size,
       class: 'short',
     },
@@ -118,28 +95,91 @@ export function Files({ session, shown }: { session: Session; shown: boolean }) 
     {
       title: 'Actions',
       show: (entry) => (
-        <button type="button" onClick={() => download(entry)} aria-label={`Download ${visible(entry.name)}`}>
-          Download
-        </button>
+        <RowMenu name={visible(entry.name)}>
+          <ActionButton onClick={() => download(entry)} aria-label={`Download ${visible(entry.name)}`}>
+            Download
+          </ActionButton>
+          <button type="button" onClick={() => startRenaming(entry)} aria-label={`Rename ${visible(entry.name)}`}>
+            Rename
+          </button>
+          <ActionButton onClick={() => askAndRemove(entry)} aria-label={`Delete ${visible(entry.name)}`}>
+            Delete
+          </ActionButton>
+        </RowMenu>
       ),
-      class: 'buttons',
+      class: 'buttons three menu',
     },
   ];
   return (
     <section class="files" aria-label="Files">
       <header>
-        <Path folder={folder} home={home} open={list} />
-        <button type="button" class="quiet" onClick={() => list(folder === '/' ? '' : '/')}>
+        <Path folder={absolute} home={home} open={(path) => open(portable(path, home))} />
+        <button type="button" class="quiet" onClick={() => open(folder === '/' ? HOME : '/')}>
           {folder === '/' ? 'Home' : 'Top folder'}
+        </button>
+        <button type="button" onClick={startFolder}>
+          New folder
         </button>
         <label class="button">
           Upload files
-          <input type="file" multiple onChange={(event) => upload(event.currentTarget)} />
+          <input
+            type="file"
+            multiple
+            disabled={upload.progress !== null}
+            onChange={(event) => uploadChosen(event.currentTarget)}
+          />
         </label>
       </header>
+      {upload.progress}
       <Table label="Files" records={entries} columns={columns} keyOf={(entry) => entry.name} empty={status} />
+      {naming && (
+        <FormDialog
+          title={naming.title}
+          action={naming.action}
+          submit={({ name = '' }) => naming.apply(name).finally(refresh)}
+          onClose={() => setNaming(null)}
+        >
+          <Field label="Name" name="name" value={naming.value} required />
+        </FormDialog>
+      )}
     </section>
   );
+}
+
+/** Reads the open folder whenever the tab is shown, and after each start of the session. */
+function useListing(session: Session, shown: boolean) {
+  const [listing, setListing] = useState<Listing | null>(null);
+  const [status, setStatus] = useState('Loading');
+  /** The open folder, and the number of the latest read. Answers to earlier reads are ignored. */
+  const latest = useRef({ folder: HOME, read: 0 }).current;
+
+  const read = async (folder: string, fail: (message: string) => void) => {
+    const number = ++latest.read;
+    const found = await list(session, folder).catch((error: Error) => error);
+    if (number !== latest.read) return;
+    if (found instanceof Error) return fail(found.message);
+    latest.folder = portable(found.folder, found.home);
+    setListing(found);
+    setStatus('This folder is empty.');
+  };
+  const open = (folder: string) => read(folder, (message) => tell(message, true));
+  const refresh = () =>
+    read(latest.folder, (message) => {
+      // The path stays, so that the user can go to a folder above.
+      setListing((old) => old && { ...old, entries: [] });
+      setStatus(message);
+    });
+  useEffect(() => {
+    if (session.programRuns && shown) void refresh();
+  }, [session.id, session.generation, session.programRuns, shown]);
+  return { listing, status, open, refresh };
+}
+
+function describeRemoval({ name, isFolder, isLink }: Entry): { kind: string; text: string } {
+  if (isLink) return { kind: 'link', text: `The link ${visible(name)} is deleted. Its target stays.` };
+  if (isFolder)
+    return { kind: 'folder', text: `${visible(name)} is deleted with everything in it. Files have no trash.` };
+  return { kind: 'file', text: `${visible(name)} is deleted. Files have no trash.` };
 }
 
 /** Writes the home directory as `~`. */
