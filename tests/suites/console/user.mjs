@@ -19,6 +19,14 @@ await test('user', async (page, context) => {
   // The address of a node leads to the console.
   await page.goto(dev.nodes[0].http);
   await heading(page, 'Log in to Regent').waitFor();
+  // Before the login, which starts to load the large libraries in the background.
+  const size = await page.evaluate(() =>
+    [...performance.getEntriesByType('navigation'), ...performance.getEntriesByType('resource')]
+      .filter((entry) => !entry.name.includes('/api/'))
+      .reduce((sum, entry) => sum + entry.encodedBodySize, 0),
+  );
+  console.log(`first view: ${Math.round(size / 1024)} KiB compressed`);
+  assert(size > 0 && size < MAX_FIRST_VIEW);
   await checkAccess(page);
   await page.getByLabel('User name').fill('alice');
   await page.getByLabel('Password').fill('wrong');
@@ -28,13 +36,6 @@ await test('user', async (page, context) => {
   await page.getByRole('button', { name: 'Log in' }).click();
 
   await heading(page, 'Catalogue').waitFor();
-  const size = await page.evaluate(() =>
-    [...performance.getEntriesByType('navigation'), ...performance.getEntriesByType('resource')]
-      .filter((entry) => !entry.name.includes('/api/'))
-      .reduce((sum, entry) => sum + entry.encodedBodySize, 0),
-  );
-  console.log(`first view: ${Math.round(size / 1024)} KiB compressed`);
-  assert(size > 0 && size < MAX_FIRST_VIEW);
 
   // Add a secret, and change it.
   await page.getByRole('link', { name: 'Secrets' }).click();
@@ -100,9 +101,9 @@ await test('user', async (page, context) => {
   await page.goto(`${dev.nodes[0].http}/console/agents`);
   await heading(page, 'Page not found').waitFor();
   const { token } = await must('POST', '/auth/login', { username: 'alice', password: PASSWORD });
-  for (const path of ['/agents', '/cluster/history']) {
-    assert.equal((await api('GET', path, undefined, token)).status, 403, path);
-  }
+  assert.equal((await api('GET', '/cluster/history', undefined, token)).status, 403);
+  // A user gets only the agents to which she may send commands.
+  assert.deepEqual((await must('GET', '/agents', undefined, token)).agents, []);
   await page.goBack();
   await page.getByRole('link', { name: 'Details' }).click();
 
