@@ -3,8 +3,9 @@ import { defineConfig } from 'vite';
 
 const node = process.env.REGENT_URL?.split(',')[0] ?? 'http://127.0.0.1:8000';
 
-export default defineConfig({
-  base: '/console/',
+export default defineConfig(({ command }) => ({
+  // A proxy may serve the node below a path.
+  base: command === 'build' ? './' : '/console/',
   build: {
     target: 'es2023',
     cssTarget: ['chrome123', 'firefox120', 'safari17.5'],
@@ -13,4 +14,4 @@ export default defineConfig({
     modulePreload: { polyfill: false },
   },
   server: { proxy: { '/api': { target: node, ws: true } } },
-});
+}));

@@ -6,14 +6,12 @@ import { start as startRouter } from './router';
 import * as cluster from './state/cluster';
 import * as live from './state/live';
 import { resume } from './state/login';
-import * as offline from './state/offline';
 import { finishSignIn } from './state/sign_in';
 import './style.css';
 
 startRouter();
 live.start();
 cluster.start();
-offline.start();
 preload.start();
 await finishSignIn();
 await resume();

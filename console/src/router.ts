@@ -1,8 +1,7 @@
 // Maps addresses below `/console/` to pages.
 import { signal } from '@preact/signals';
 import { askToLeave } from './leave';
-
-const BASE = '/console/';
+import { BASE } from './root';
 
 export interface Place {
   /** Parts of the path, such as `['sessions', 'NAME', 'log']`. */

@@ -26,6 +26,11 @@ export function quantity(text: string | number | null | undefined): number {
   return Number(digits ?? 0) * (unit ? (UNITS[unit] ?? 0) : 1);
 }
 
+/** Parses a limit. Null is no limit, unlike 0. */
+export function limit(text: string | number | null | undefined): number | null {
+  return text == null ? null : quantity(text);
+}
+
 export function bytes(count: number): string {
   const units = ['B', 'KiB', 'MiB', 'GiB', 'TiB'];
   const step = count < 1 ? 0 : Math.min(units.length - 1, Math.floor(Math.log2(count) / 10));

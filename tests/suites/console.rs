@@ -9,7 +9,15 @@ use std::process::{Command, Stdio};
 use regent_harness::{Dev, eventually, free_address, regent, require_programs};
 
 /// Programs that the scripts need.
-const PROGRAMS: [&str; 6] = ["node", "python3", "chromium", "Xtigervnc", "xterm", "pgbench"];
+const PROGRAMS: [&str; 7] = [
+    "node",
+    "openssl",
+    "python3",
+    "chromium",
+    "Xtigervnc",
+    "xterm",
+    "pgbench",
+];
 
 #[test]
 #[ignore = "needs a browser: tests/suites/run.sh console"]
@@ -57,6 +65,51 @@ fn bookmarks_work_and_pages_gain_nothing_from_visitors() {
 #[ignore = "needs a browser: tests/suites/run.sh console"]
 fn long_names_fit_on_all_screens() {
     run("widths.mjs", &["--nodes", "1"]);
+}
+
+#[test]
+#[ignore = "needs a browser: tests/suites/run.sh console"]
+fn actions_do_what_their_dialogs_say_on_a_phone() {
+    run("operations.mjs", &["--nodes", "1"]);
+}
+
+#[test]
+#[ignore = "needs a browser: tests/suites/run.sh console"]
+fn actions_happen_once_and_hit_what_was_shown() {
+    run("actions.mjs", &["--nodes", "1"]);
+}
+
+#[test]
+#[ignore = "needs a browser: tests/suites/run.sh console"]
+fn leaving_unsaved_work_asks_first() {
+    run("leaving.mjs", &["--nodes", "1"]);
+}
+
+#[test]
+#[ignore = "needs a browser: tests/suites/run.sh console"]
+fn files_are_managed_in_the_page() {
+    run("files.mjs", &["--nodes", "1", "--agents", "2"]);
+}
+
+#[test]
+#[ignore = "needs a browser: tests/suites/run.sh console"]
+fn editor_and_terminal_open_after_their_node_died() {
+    run("dead_node.mjs", &["--nodes", "3"]);
+}
+
+#[test]
+#[ignore = "needs a browser: tests/suites/run.sh console"]
+fn pages_of_a_large_fleet_load_only_what_they_show() {
+    run("large_fleet.mjs", &["--nodes", "1"]);
+}
+
+#[test]
+#[ignore = "needs a browser: tests/suites/run.sh console"]
+fn open_pages_equal_a_fresh_load() {
+    require_programs(&PROGRAMS);
+    for condition in ["none", "killed", "frozen", "no-quorum", "proxy"] {
+        run_on(&Dev::start(), "current.mjs", &[("CONDITION", condition)]);
+    }
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 // Sends requests to the REST API. If a node fails, repeats them on another one.
 import { signal } from '@preact/signals';
 import { visible } from '../text';
+import { JsonText } from './json_text';
 import { nodes } from './nodes';
 import type { Problem } from './types';
 
@@ -10,41 +11,60 @@ const RETRY_MS = 20_000;
 const HEADERS_TIMEOUT_MS = 15_000;
 /** Longest delay between two attempts. */
 const MAX_BACKOFF_MS = 2_000;
+/** The longest page of the API. */
+export const MAX_PAGE = 1_000;
 /** Errors of a node without contact to the cluster. The request was not executed. */
 const NOT_EXECUTED = ['no_leader', 'no_quorum', 'not_serving'];
 const OUTCOME_UNKNOWN = 'The change may or may not have happened. Check the result before you try again.';
+const CHANGED = 'Nothing was done, because it has changed since this page has shown it. Look at it again.';
 
 /** API token of this tab. */
 export const token = signal<string | null>(null);
 /** Called when the API refuses the token. */
 export const refusal = { handle: () => {} };
 /** Highest revision that this page has seen. Reads never return an older state. */
-let seen = 0;
+export const revision = signal(0);
 
 /** Error response of the API. */
 export class ApiProblem extends Error {
   constructor(readonly problem: Problem) {
     const fields = (problem.fields ?? []).map((field) => `${field.field}: ${field.message}`);
-    super(fields.length > 1 ? fields.join('; ') : problem.detail);
+    const detail = problem.code === 'changed' ? CHANGED : problem.detail;
+    super(fields.length > 1 ? fields.join('; ') : detail);
   }
 
   get code(): string {
     return this.problem.code;
   }
+
+  /** True if it describes the node that has answered, and not the request. */
+  get isOfNode(): boolean {
+    return NOT_EXECUTED.includes(this.code) || this.code === 'outcome_unknown';
+  }
+}
+
+/** A page of a list. Its records are in the member with the name of the list. */
+export interface ListPage {
+  total: number;
+  nextCursor?: string | null;
+  [list: string]: unknown;
 }
 
 export interface Call {
   method?: string;
-  /** JSON, or bytes as a `Blob`. */
+  /** A value for JSON, a `JsonText`, or bytes as a `Blob`. */
   body?: unknown;
   headers?: Record<string, string>;
   signal?: AbortSignal;
+  /** Fails instead of trying another node. */
+  isLastAttempt?: boolean;
 }
 
 /** Sends a request. Throws an `ApiProblem` if the API refuses it. */
 export async function request(path: string, call: Call = {}): Promise<Response> {
   const headers: Record<string, string> = { ...call.headers };
-  if (token.value) headers.authorization = `Bearer ${token.value}`;
+  // `peek`, because an effect that sends a request must not run again when the token or the node changes.
+  if (token.peek()) headers.authorization = `Bearer ${token.peek()}`;
   // Makes it safe to repeat the request.
   if (call.method === 'POST') headers['idempotency-key'] = randomKey();
   let body: BodyInit | undefined;
@@ -52,7 +72,7 @@ export async function request(path: string, call: Call = {}): Promise<Response> 
     body = call.body;
   } else if (call.body !== undefined) {
     headers['content-type'] = 'application/json';
-    body = JSON.stringify(call.body);
+    body = call.body instanceof JsonText ? call.body.text : JSON.stringify(call.body);
   }
   const init: RequestInit = { method: call.method ?? 'GET', headers, body, credentials: 'omit', cache: 'no-store' };
   // Without a key or an id, a repeated change could hit a new record of the same name.
@@ -62,22 +82,23 @@ export async function request(path: string, call: Call = {}): Promise<Response> 
   let notExecuted: ApiProblem | undefined;
   let maybeApplied = false;
   for (let attempt = 0; ; attempt++) {
-    const node = nodes.current.value;
+    const node = nodes.current.peek();
     let failure: Error;
     try {
       const response = await fetchHeaders(`${node}/api/v1${path}`, init, call.signal);
       if (response.ok) {
-        seen = Math.max(seen, revisionOf(response));
+        reach(revisionOf(response));
         return response;
       }
       const problem = new ApiProblem(await problemOf(response));
       if (problem.code === 'unauthenticated' && headers.authorization) refusal.handle();
-      if (!NOT_EXECUTED.includes(problem.code) && problem.code !== 'outcome_unknown') throw problem;
+      if (!problem.isOfNode) throw problem;
       failure = problem;
     } catch (error) {
       if (error instanceof ApiProblem || call.signal?.aborted) throw error;
       failure = new Error('No node answers. Check your network, or ask an operator.');
     }
+    if (call.isLastAttempt) throw failure;
     nodes.failed(node);
     if (failure instanceof ApiProblem && NOT_EXECUTED.includes(failure.code)) notExecuted = failure;
     else if (init.method !== 'GET') maybeApplied = true;
@@ -91,9 +112,9 @@ export async function request(path: string, call: Call = {}): Promise<Response> 
   }
 }
 
-/** Returns the highest revision that this page has seen. */
-export function lastSeen(): number {
-  return seen;
+/** Records that the cluster has reached a revision. */
+export function reach(reached: number): void {
+  if (reached > revision.peek()) revision.value = reached;
 }
 
 /** Reads a record or list from the node that this page uses, even if the cluster has no quorum. */
@@ -109,8 +130,28 @@ export async function readAt<T>(path: string, signal?: AbortSignal): Promise<{ b
 
 /** Adds the query of a local read that includes everything that this page has seen. */
 export function stale(path: string): string {
-  const query = `consistency=stale${seen ? `&min_index=${seen}` : ''}`;
-  return `${path}${path.includes('?') ? '&' : '?'}${query}`;
+  const seen = revision.peek();
+  return withQuery(path, { consistency: 'stale', min_index: seen ? `${seen}` : null });
+}
+
+/** Reads all pages of a list. Returns the revision of the first one. */
+export async function readAll<T>(
+  path: string,
+  field: string,
+  signal?: AbortSignal,
+): Promise<{ body: T[]; revision: number }> {
+  const pages: { body: ListPage; revision: number }[] = [];
+  do {
+    const cursor = pages.at(-1)?.body.nextCursor;
+    pages.push(await readAt<ListPage>(withQuery(path, { limit: `${MAX_PAGE}`, cursor }), signal));
+  } while (pages.at(-1)?.body.nextCursor);
+  return { body: pages.flatMap((page) => page.body[field] as T[]), revision: pages[0]!.revision };
+}
+
+/** Adds the parameters that have a value. */
+export function withQuery(path: string, query: Record<string, string | null | undefined>): string {
+  const added = new URLSearchParams(Object.entries(query).flatMap(([name, value]) => (value ? [[name, value]] : [])));
+  return added.size ? `${path}${path.includes('?') ? '&' : '?'}${added}` : path;
 }
 
 /** Reads a path again and again while the page is visible. Returns a function that ends this. */
@@ -176,12 +217,13 @@ export function revisionOf(response: Response): number {
 /** Waits. Ends early, without an error, if the signal aborts. */
 export function pause(ms: number, signal?: AbortSignal): Promise<void> {
   return new Promise((resolve) => {
-    const timer = setTimeout(resolve, ms);
-    const abort = () => {
+    const end = () => {
       clearTimeout(timer);
+      signal?.removeEventListener('abort', end);
       resolve();
     };
-    signal?.addEventListener('abort', abort, { once: true });
+    const timer = setTimeout(end, signal?.aborted ? 0 : ms);
+    signal?.addEventListener('abort', end);
   });
 }
 

@@ -1,12 +1,13 @@
 // Chooses the node that receives the requests of this page.
 import { signal } from '@preact/signals';
+import { ROOT } from '../root';
 
 export class Nodes {
   /** URL of the node that receives requests. */
   readonly current;
   private members: readonly string[] = [];
 
-  /** `home` is the origin of the page. */
+  /** `home` is the URL of the node that has served the page. */
   constructor(private readonly home: string) {
     this.current = signal(home);
   }
@@ -27,4 +28,4 @@ export class Nodes {
   }
 }
 
-export const nodes = new Nodes(globalThis.location?.origin ?? '');
+export const nodes = new Nodes(ROOT);

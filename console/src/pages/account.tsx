@@ -1,23 +1,17 @@
 // The user's own quota, password and API tokens.
-import { useEffect, useState } from 'preact/hooks';
-import { poll, send } from '../api/client';
-import type { User } from '../api/types';
+import { useState } from 'preact/hooks';
+import { send } from '../api/client';
 import { logOut, user } from '../state/login';
-import { usageOfUser } from '../state/usage';
-import { bytes, cores, quantity } from '../text';
+import { bytes, cores, limit, quantity } from '../text';
 import { Field, FormDialog } from '../ui/dialog';
 import { Facts, Heading, Panel, Usage } from '../ui/show';
 import { Tokens } from '../ui/tokens';
 
-const DISK_INTERVAL_MS = 5000;
-
 export function Account() {
   const [changing, setChanging] = useState(false);
-  const { username = '', role = '', quota = {}, provider, groups = [] } = user.value ?? {};
-  const { sessions, cpu, memory, gpu } = usageOfUser(username);
-  // Homes and ended sessions count too, so only the cluster knows this sum.
-  const [disk, setDisk] = useState(user.value?.used.disk);
-  useEffect(() => poll<User>('/auth/me', DISK_INTERVAL_MS, ({ used }) => setDisk(used.disk)), []);
+  if (!user.value) return null;
+  const { username, role, quota, used, provider, groups = [] } = user.value;
+  const { sessions, cpu, memory, gpu = 0, disk } = used;
   return (
     <>
       <Heading title="Account" note={`${username}, ${role}${provider ? `, signed in with ${provider}` : ''}`}>
@@ -32,13 +26,10 @@ export function Account() {
         <Facts
           facts={[
             ['Sessions', <Usage label="Sessions" used={sessions} total={quota.sessions ?? null} />],
-            ['CPU', <Usage label="CPU" used={cpu} total={quantity(quota.cpu) || null} format={cores} />],
-            ['Memory', <Usage label="Memory" used={memory} total={quantity(quota.memory) || null} format={bytes} />],
+            ['CPU', <Usage label="CPU" used={quantity(cpu)} total={limit(quota.cpu)} format={cores} />],
+            ['Memory', <Usage label="Memory" used={quantity(memory)} total={limit(quota.memory)} format={bytes} />],
             ['GPUs', <Usage label="GPUs" used={gpu} total={quota.gpu ?? null} />],
-            [
-              'Disk',
-              disk && <Usage label="Disk" used={quantity(disk)} total={quantity(quota.disk) || null} format={bytes} />,
-            ],
+            ['Disk', disk && <Usage label="Disk" used={quantity(disk)} total={limit(quota.disk)} format={bytes} />],
           ]}
         />
       </Panel>
@@ -52,7 +43,7 @@ function ChangePassword({ username, onClose }: { username: string; onClose: () =
   const submit = async ({ currentPassword, password }: Record<string, string>) => {
     await send('PUT', `/users/${username}/password`, { currentPassword, password });
     // This revokes the tokens of all logins, also that of this tab.
-    await logOut();
+    await logOut('Your new password is stored. Log in with it.');
   };
   return (
     <FormDialog title="Change your password" action="Change password" submit={submit} onClose={onClose}>

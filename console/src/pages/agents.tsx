@@ -1,21 +1,18 @@
 // The list of agents.
-import { useEffect, useState } from 'preact/hooks';
-import { poll, send } from '../api/client';
-import type { Agent, ApiToken } from '../api/types';
+import { useState } from 'preact/hooks';
+import { send, withQuery } from '../api/client';
+import type { Agent } from '../api/types';
 import { place, to } from '../router';
-import { cluster } from '../state/cluster';
-import { agents } from '../state/live';
-import { loadOf, usageOf } from '../state/usage';
-import { bytes, cores, plural, quantity } from '../text';
-import { attempt, Dialog, Field, Form } from '../ui/dialog';
-import { Choice, matchesSearch, Search } from '../ui/filters';
-import { Copy, Disk, Heading, State, Usage } from '../ui/show';
+import { bytes, cores, quantity } from '../text';
+import { ActionButton } from '../ui/action_button';
+import { Choice, Search } from '../ui/filters';
+import { PageLinks, usePage } from '../ui/paging';
+import { Disk, Heading, State, Usage } from '../ui/show';
 import { type Column, Lines, Table } from '../ui/table';
+import { AddAgent } from './add_agent';
 
-/** Interval at which the disks are read. Events do not contain them. */
-const DISK_INTERVAL_MS = 5_000;
-/** The longest page of the API. Further agents show their disks on their own pages. */
-const MAX_DISKS = 1_000;
+/** Heartbeats report the disks, without a change of the log. */
+export const AGENT_PACE = { everyMs: 5_000 };
 
 const COLUMNS: Column<Agent>[] = [
   {
@@ -34,9 +31,9 @@ const COLUMNS: Column<Agent>[] = [
   {
     title: 'Sessions',
     show: (agent) => (
-      <Usage label="Sessions" used={usageOf(agent).sessions} total={agent.capacity.maxSessions ?? null} />
+      <Usage label="Sessions" used={agent.allocated.sessions} total={agent.capacity.maxSessions ?? null} />
     ),
-    by: (agent) => usageOf(agent).sessions,
+    by: (agent) => agent.allocated.sessions,
     class: 'wide short',
   },
   {
@@ -44,7 +41,7 @@ const COLUMNS: Column<Agent>[] = [
     show: (agent) => (
       <Usage
         label="CPU reserved"
-        used={usageOf(agent).cpu}
+        used={quantity(agent.allocated.cpu)}
         total={quantity(agent.capacity.cpu) || null}
         format={cores}
       />
@@ -57,12 +54,12 @@ const COLUMNS: Column<Agent>[] = [
     show: (agent) => (
       <Usage
         label="Memory reserved"
-        used={usageOf(agent).memory}
+        used={quantity(agent.allocated.memory)}
         total={quantity(agent.capacity.memory) || null}
         format={bytes}
       />
     ),
-    by: (agent) => usageOf(agent).memory,
+    by: (agent) => quantity(agent.allocated.memory),
     class: 'wide amount',
   },
   {
@@ -84,36 +81,24 @@ function isolationOf({ isolation }: Agent): string {
   return isolation === 'none' ? 'no isolation' : (isolation ?? '');
 }
 
+/** Returns the share of the scarcest resource, from 0 to 1. */
+export function loadOf({ allocated, capacity }: Agent): number {
+  const share = (used: number, total: number) => (total > 0 ? used / total : 0);
+  return Math.max(
+    share(allocated.sessions, capacity.maxSessions ?? 0),
+    share(quantity(allocated.cpu), quantity(capacity.cpu)),
+    share(quantity(allocated.memory), quantity(capacity.memory)),
+  );
+}
+
 export function Agents() {
   const [adding, setAdding] = useState(false);
-  const [disks, setDisks] = useState(new Map<string, Partial<Agent>>());
-  useEffect(() => {
-    const take = ({ agents }: { agents: Agent[] }) =>
-      setDisks(
-        new Map(agents.map(({ agentId, diskFree = null, diskTotal = null }) => [agentId, { diskFree, diskTotal }])),
-      );
-    return poll(`/agents?limit=${MAX_DISKS}`, DISK_INTERVAL_MS, take);
-  }, []);
-  const all = agents.all.value.map((agent) => ({ ...agent, ...disks.get(agent.agentId) }));
   const { query } = place.value;
-  const shown = all.filter(
-    (agent) =>
-      (!query.get('status') || agent.status === query.get('status')) &&
-      (!query.get('scheduling') || agent.scheduling === query.get('scheduling')) &&
-      matchesSearch(
-        agent.agentId,
-        agent.platform,
-        versionOf(agent),
-        isolationOf(agent),
-        agent.region,
-        ...Object.entries(agent.labels).flat(),
-      ),
-  );
-  const note =
-    shown.length === all.length ? plural(all.length, 'agent') : `${shown.length} of ${plural(all.length, 'agent')}`;
+  const filters = { status: query.get('status'), scheduling: query.get('scheduling'), search: query.get('q') };
+  const page = usePage<Agent>(withQuery('/agents', filters), 'agents', AGENT_PACE);
   return (
     <>
-      <Heading title="Agents" note={note}>
+      <Heading title="Agents" note={page.count('agent')}>
         <Search label="Search agents" />
         <Choice label="Status" name="status" all="Online and offline" options={['online', 'offline']} />
         <Choice
@@ -128,18 +113,16 @@ export function Agents() {
       </Heading>
       <Table
         label="Agents"
-        records={shown}
+        records={page.records}
+        isPart={page.isPart}
         columns={COLUMNS}
         keyOf={(agent) => agent.agentId}
         open={(agent) => to(['agents', agent.agentId])}
         note={(agent) => agent.problem}
-        empty={
-          agents.complete.value
-            ? 'No agent matches. Agents run sessions on a machine, a Docker engine or a Kubernetes cluster.'
-            : 'Loading'
-        }
+        empty={page.empty('No agent matches. Agents run commands and sessions on your machines.')}
       />
-      {adding && <Add onClose={() => setAdding(false)} />}
+      <PageLinks page={page} label="agents" />
+      {adding && <AddAgent onClose={() => setAdding(false)} />}
     </>
   );
 }
@@ -148,93 +131,12 @@ export function CordonButton({ agent }: { agent: Agent }) {
   const isEligible = agent.scheduling === 'eligible';
   const action = isEligible ? 'cordon' : 'uncordon';
   return (
-    <button
-      type="button"
-      onClick={() => attempt(() => send('POST', `/agents/${agent.agentId}/${action}`))}
-      title={isEligible ? 'Accept no new sessions' : 'Accept new sessions again'}
+    <ActionButton
+      onClick={() => send('POST', `/agents/${agent.agentId}/${action}`)}
+      title={isEligible ? 'Accept no new sessions and rollouts' : 'Accept them again'}
       aria-label={`${isEligible ? 'Cordon' : 'Uncordon'} ${agent.agentId}`}
     >
       {isEligible ? 'Cordon' : 'Uncordon'}
-    </button>
-  );
-}
-
-/** Machines of a cluster from `regent init` join with one command. */
-function Add({ onClose }: { onClose: () => void }) {
-  const hasMachines = cluster.value?.members.some((member) => member.name);
-  return hasMachines ? <AddMachine onClose={onClose} /> : <AddAgent onClose={onClose} />;
-}
-
-function AddMachine({ onClose }: { onClose: () => void }) {
-  const [command, setCommand] = useState('');
-  const submit = async ({ runtime = '' }: Record<string, string>) => {
-    const body = { join: 'agent:*', description: 'console', expiresIn: '1h' };
-    const token = await send<ApiToken>('POST', '/tokens', body);
-    setCommand(`sudo regent join ${token.machineToken}${runtime === 'docker' ? ' --runtime docker' : ''}`);
-  };
-  return (
-    <Dialog title="Add a machine" onClose={onClose}>
-      {command ? (
-        <>
-          <p>Install Regent on the new machine, and run this there. It works once, for an hour.</p>
-          <Copy text={command} label="Copy command" />
-          <footer>
-            <button type="button" class="primary" onClick={onClose}>
-              Done
-            </button>
-          </footer>
-        </>
-      ) : (
-        <Form action="Create token" submit={submit} onCancel={onClose}>
-          <Field label="Runtime" name="runtime" options={['process', 'docker']} />
-        </Form>
-      )}
-    </Dialog>
-  );
-}
-
-/** Creates a join token for a new agent, and shows the command that uses it. */
-function AddAgent({ onClose }: { onClose: () => void }) {
-  const [created, setCreated] = useState<{ id: string; runtime: string; token: string } | null>(null);
-  if (!created) {
-    const submit = async ({ id = '', runtime = '' }: Record<string, string>) => {
-      const body = { join: `agent:${id}`, description: `agent ${id}`, expiresIn: '1h' };
-      const token = await send<ApiToken>('POST', '/tokens', body);
-      setCreated({ id, runtime, token: token.token ?? '' });
-    };
-    return (
-      <Dialog title="Add an agent" onClose={onClose}>
-        <Form action="Create token" submit={submit} onCancel={onClose}>
-          <Field label="Agent id" name="id" required hint="A new name, such as docker-7" />
-          <Field label="Runtime" name="runtime" options={['docker', 'process', 'kubernetes']} />
-        </Form>
-      </Dialog>
-    );
-  }
-  const servers = (cluster.value?.members ?? []).map((member) => member.http).join(',');
-  const trust = servers.includes('https://') ? ' --ca-file ca.pem' : '';
-  const command =
-    `regent agent run --agent-id ${created.id} --servers ${servers}${trust} --join-token-file join ` +
-    `--data DIR --runtime ${created.runtime}`;
-  return (
-    <Dialog title={`Add agent ${created.id}`} onClose={onClose}>
-      <ol>
-        <li>
-          <p>
-            On the machine of the agent, store this token in the file <code>join</code>. It works once, for an hour.
-          </p>
-          <Copy text={created.token} label="Copy token" />
-        </li>
-        <li>
-          <p>Start the agent there:</p>
-          <Copy text={command} label="Copy command" />
-        </li>
-      </ol>
-      <footer>
-        <button type="button" class="primary" onClick={onClose}>
-          Done
-        </button>
-      </footer>
-    </Dialog>
+    </ActionButton>
   );
 }

@@ -1,12 +1,11 @@
 // The templates from which a user can start sessions. This is the first page of users.
-
-import { useEffect, useRef, useState } from 'preact/hooks';
+import { useRef, useState } from 'preact/hooks';
 import { reword } from '../api/page_words';
 import type { Template } from '../api/types';
 import { go, place, setQuery, to } from '../router';
 import { OwnSessions, SharedSessions } from '../session/cards';
 import { findOrCreate } from '../session/create';
-import { readTemplate, templates } from '../state/live';
+import { templates } from '../state/live';
 import { isOperator } from '../state/login';
 import { categoryOf, matchesTemplate, resourcesOf, sizeOf, TemplateIcon, titleOf } from '../template';
 import { attempt } from '../ui/dialog';
@@ -14,18 +13,7 @@ import { Search } from '../ui/filters';
 import { Heading } from '../ui/show';
 import { NewSession } from './new_session';
 
-/** Interval at which unavailable templates are read again. No event tells a user that an agent has got their programs. */
-const RECHECK_INTERVAL = 10_000;
-
 export function Catalogue() {
-  useEffect(() => {
-    const timer = setInterval(() => {
-      for (const { name, unavailable } of templates.all.peek()) {
-        if (unavailable && !document.hidden) void readTemplate(name).catch(() => {});
-      }
-    }, RECHECK_INTERVAL);
-    return () => clearInterval(timer);
-  }, []);
   const { query } = place.value;
   const chosen = templates.all.value.find((template) => template.name === query.get('template'));
   if (chosen) return <NewSession key={chosen.name} template={chosen} />;

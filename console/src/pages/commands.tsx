@@ -1,41 +1,42 @@
-// Commands that are in flight or failed.
-import { send } from '../api/client';
+// The list of commands, newest first: those of the user, or all for operators.
+import { useState } from 'preact/hooks';
+import { withQuery } from '../api/client';
 import type { Command } from '../api/types';
+import { AgentLink, CommandButton, isInFlight } from '../command/parts';
+import { SendCommand } from '../command/send';
 import { place, to } from '../router';
-import { commands } from '../state/live';
-import { plural } from '../text';
-import { attempt } from '../ui/dialog';
-import { Choice, matchesSearch, Search } from '../ui/filters';
+import { Choice, Search } from '../ui/filters';
+import { PageLinks, usePage } from '../ui/paging';
 import { Ago, Heading, State } from '../ui/show';
-import { type Column, Table } from '../ui/table';
+import { type Column, Lines, Table } from '../ui/table';
 
-const IN_FLIGHT: readonly string[] = ['pending', 'sent', 'acknowledged'];
+/** Choices of the filter that are not one status. */
+const SELECTIONS = new Map<string, Record<string, string>>([
+  ['in flight', { open: 'true' }],
+  ['to retry', { status: 'failed', retryable: 'true' }],
+]);
 
 const COLUMNS: Column<Command>[] = [
-  { title: 'Action', text: (command) => command.action.replaceAll('_', ' ') },
+  {
+    title: 'Action',
+    text: (command) => [command.action, command.commandId],
+    show: ({ action, commandId }) => <Lines lines={[<a href={to(['commands', commandId])}>{action}</a>, commandId]} />,
+    class: 'name',
+  },
   {
     title: 'Status',
     show: (command) => <State value={command.status} />,
     by: (command) => command.status,
-    class: 'wide amount',
-  },
-  {
-    title: 'Session',
-    text: (command) => command.sessionId,
-    show: ({ sessionId }) => (sessionId ? <a href={to(['sessions', sessionId])}>{sessionId}</a> : '–'),
+    class: 'status',
   },
   {
     title: 'Agent',
     text: (command) => command.agentId,
-    show: ({ agentId }) => <a href={to(['agents', agentId])}>{agentId}</a>,
+    show: ({ agentId }) => <AgentLink id={agentId} />,
     class: 'wide',
   },
-  {
-    title: 'Sent',
-    show: (command) => plural(command.attempts, 'time'),
-    by: (command) => command.attempts,
-    class: 'wide short',
-  },
+  { title: 'Part of', text: (command) => command.rollout ?? command.sessionId, show: partOf, class: 'wide' },
+  { title: 'Sender', text: (command) => command.sender, class: 'wide' },
   {
     title: 'Created',
     show: (command) => <Ago time={command.createdAt} />,
@@ -46,59 +47,47 @@ const COLUMNS: Column<Command>[] = [
 ];
 
 export function Commands() {
-  const status = place.value.query.get('status') ?? 'in flight';
-  const all = commands.all.value;
-  const shown = all.filter(
-    (command) =>
-      (status === 'in flight' ? IN_FLIGHT.includes(command.status) : command.status === status) &&
-      matchesSearch(command.action, command.agentId, command.sessionId, command.error),
-  );
+  const [isSending, setSending] = useState(false);
+  const { query } = place.value;
+  const status = query.get('status');
+  const filters = {
+    ...(SELECTIONS.get(status ?? '') ?? { status }),
+    search: query.get('q'),
+    agent: query.get('agent'),
+  };
+  const page = usePage<Command>(withQuery('/commands?newest=true&brief=true', filters), 'commands');
   return (
     <>
-      <Heading title="Commands" note={`${plural(shown.length, 'command')}, ${status}`}>
+      <Heading title="Commands" note={page.count('command') + (filters.agent ? ` of agent ${filters.agent}` : '')}>
         <Search label="Search commands" />
         <Choice
           label="Status"
           name="status"
-          all="In flight"
-          options={['failed', 'completed', 'cancelled', 'expired']}
+          all="All statuses"
+          options={[...SELECTIONS.keys(), 'failed', 'completed', 'cancelled', 'expired']}
         />
+        <button type="button" class="primary" onClick={() => setSending(true)}>
+          Send command
+        </button>
       </Heading>
       <Table
         label="Commands"
-        records={shown}
+        records={page.records}
+        isPart={page.isPart}
         columns={COLUMNS}
         keyOf={(command) => command.commandId}
-        note={(command) => command.error ?? (IN_FLIGHT.includes(command.status) ? command.progress?.message : null)}
+        open={(command) => to(['commands', command.commandId])}
+        note={(command) => command.error ?? (isInFlight(command) ? command.progress?.message : null)}
         order={{ column: 5, descending: true }}
-        empty={
-          commands.complete.value
-            ? `No command is ${status}. Commands tell agents to start and stop sessions.`
-            : 'Loading'
-        }
+        empty={page.empty('No command matches. A command tells an agent to run an action.')}
       />
+      <PageLinks page={page} label="commands" />
+      {isSending && <SendCommand onClose={() => setSending(false)} />}
     </>
   );
 }
 
-function CommandButton({ command }: { command: Command }) {
-  const act = (action: string) => attempt(() => send('POST', `/commands/${command.commandId}/${action}`));
-  const name = `${command.action} of ${command.sessionId ?? command.agentId}`;
-  // Only custom actions have a sender, and their handlers can be asked to stop.
-  if (IN_FLIGHT.includes(command.status) && (command.status !== 'acknowledged' || command.sender)) {
-    if (command.stopRequested) return <>Stop requested</>;
-    return (
-      <button type="button" onClick={() => act('cancel')} aria-label={`Cancel ${name}`}>
-        Cancel
-      </button>
-    );
-  }
-  if (['failed', 'cancelled', 'expired'].includes(command.status) && !command.trimmed) {
-    return (
-      <button type="button" onClick={() => act('retry')} aria-label={`Retry ${name}`}>
-        Retry
-      </button>
-    );
-  }
-  return null;
+export function partOf({ rollout, sessionId }: Command) {
+  if (rollout) return <a href={to(['rollouts', rollout])}>{rollout}</a>;
+  return sessionId ? <a href={to(['sessions', sessionId])}>{sessionId}</a> : '–';
 }

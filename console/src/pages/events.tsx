@@ -1,9 +1,11 @@
 // Changes of the cluster as they happen, and those of the last minutes.
 import { useEffect, useState } from 'preact/hooks';
-import { ApiProblem, parseJson, pause, readAt, request } from '../api/client';
+import { ApiProblem, parseJson, pause, readAt, request, stale } from '../api/client';
 import { serverEvents } from '../api/lines';
 import type { Event } from '../api/types';
 import { place } from '../router';
+import { outdated, untilReconnect } from '../state/contact';
+import { SILENCE_MS } from '../state/live';
 import { plural } from '../text';
 import { Choice, matchesSearch, Search } from '../ui/filters';
 import { Heading } from '../ui/show';
@@ -14,13 +16,13 @@ const PAST_REVISIONS = 1_000;
 const MAX_EVENTS = 5_000;
 /** Time after which a silent stream has no past events. The API does not mark their end. */
 const PAST_TIMEOUT_MS = 1_000;
-const SILENCE_MS = 40_000;
 const RETRY_MS = 1_000;
 const NOUNS = [
   'session',
   'home',
   'agent',
   'command',
+  'rollout',
   'lease',
   'template',
   'user',
@@ -55,10 +57,7 @@ export function Events() {
   );
   return (
     <>
-      <Heading
-        title="Events"
-        note={events ? `${plural(shown.length, 'event')}${paused ? ', paused' : ', live'}` : 'Loading'}
-      >
+      <Heading title="Events" note={events ? `${plural(shown.length, 'event')}${stateOf(paused !== null)}` : 'Loading'}>
         <Search label="Search events" />
         <Choice label="Kind" name="kind" all="All kinds" options={NOUNS} />
         <button type="button" aria-pressed={paused !== null} onClick={() => setPaused(paused ? null : (events ?? []))}>
@@ -83,6 +82,11 @@ export function Events() {
   );
 }
 
+function stateOf(isPaused: boolean): string {
+  if (isPaused) return ', paused';
+  return outdated.value ? '' : ', live';
+}
+
 function order(event: Event): string {
   const [revision = '', n = ''] = event.id.split('.');
   return revision.padStart(16, '0') + n.padStart(10, '0');
@@ -105,7 +109,9 @@ async function follow(kinds: string, signal: AbortSignal, add: (events: Event[])
     try {
       after ||= `${Math.max(1, (await readAt('/cluster', signal)).revision - PAST_REVISIONS)}.0`;
       const query = new URLSearchParams({ after, ...(kinds && { kinds }) });
-      const response = await request(`/events?${query}`, { signal });
+      const response = await request(stale(`/events?${query}`), {
+        signal: AbortSignal.any([signal, untilReconnect()]),
+      });
       setTimeout(() => signal.aborted || add([]), PAST_TIMEOUT_MS);
       for await (const batch of serverEvents(response.body!, SILENCE_MS)) {
         if (signal.aborted) return;

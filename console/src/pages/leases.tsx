@@ -1,23 +1,27 @@
-// Leases with holder, remaining time and queue.
-import { useEffect, useState } from 'preact/hooks';
-import { parse, pause, request } from '../api/client';
+// Leases with holder and remaining time, and the page of one lease with all its candidates.
+import { send, withQuery } from '../api/client';
 import type { Lease } from '../api/types';
-import { leaseChanges } from '../state/live';
+import { place, to } from '../router';
+import { isOperator } from '../state/login';
+import { useQuery } from '../state/query';
 import { duration, plural } from '../text';
-import { ask, attempt } from '../ui/dialog';
-import { matchesSearch, Search } from '../ui/filters';
-import { Ago, Heading, Usage } from '../ui/show';
-import { type Column, Table } from '../ui/table';
+import { ActionButton } from '../ui/action_button';
+import { ask } from '../ui/dialog';
+import { Search } from '../ui/filters';
+import { PageLinks, usePage } from '../ui/paging';
+import { Ago, Facts, Heading, Panel, Usage } from '../ui/show';
+import { type Column, Lines, Table } from '../ui/table';
 
-/** Renewals are no events, so the remaining times are read again. */
-const POLL_MS = 2_000;
-/** The longest page of the API. Lists of more leases need a search on the command line. */
-const MAX_LEASES = 1_000;
+/** Only the leader knows the remaining times, and a renewal is no change of the log. */
+const PACE = { everyMs: 2_000 };
+/** A list has at most this many candidates of each lease. */
+const LISTED_CANDIDATES = 10;
 
 const COLUMNS: Column<Lease>[] = [
   {
     title: 'Lease, holder',
-    text: (lease) => [lease.name, `${lease.holder}${lease.revoked ? ' (revoked)' : ''}`],
+    text: (lease) => [lease.name, holderOf(lease)],
+    show: (lease) => <Lines lines={[<a href={to(['leases', lease.name])}>{lease.name}</a>, holderOf(lease)]} />,
     class: 'name',
   },
   { title: 'Owner', text: (lease) => lease.owner, class: 'wide' },
@@ -34,59 +38,90 @@ const COLUMNS: Column<Lease>[] = [
 ];
 
 export function Leases() {
-  const [list, setList] = useState<{ leases: Lease[]; total: number } | null>(null);
-  const changes = leaseChanges.value;
-  useEffect(() => {
-    const stop = new AbortController();
-    void (async () => {
-      while (!stop.signal.aborted) {
-        // Only the leader knows the remaining times, so this read is linearizable.
-        const response = await request(`/leases?limit=${MAX_LEASES}`, { signal: stop.signal }).catch(() => null);
-        if (response) setList(await parse(response));
-        await pause(POLL_MS, stop.signal);
-      }
-    })();
-    return () => stop.abort();
-  }, [changes]);
-  const shown = (list?.leases ?? []).filter((lease) => matchesSearch(lease.name, lease.holder, lease.owner));
-  const more = list && list.total > list.leases.length ? `, the first ${list.leases.length} are shown` : '';
+  const page = usePage<Lease>(withQuery('/leases', { search: place.value.query.get('q') }), 'leases', PACE);
   return (
     <>
-      <Heading title="Leases" note={list ? plural(list.total, 'lease') + more : 'Loading'}>
+      <Heading title="Leases" note={page.count('lease')}>
         <Search label="Search leases" />
       </Heading>
       <Table
         label="Leases"
-        records={shown}
+        records={page.records}
+        isPart={page.isPart}
         columns={COLUMNS}
         keyOf={(lease) => lease.name}
-        empty={list ? 'No lease matches. A lease lets one program at a time do a job.' : 'Loading'}
+        open={(lease) => to(['leases', lease.name])}
+        empty={page.empty('No lease matches. A lease lets one program at a time do a job.')}
       />
+      <PageLinks page={page} label="leases" />
     </>
   );
 }
 
+export function LeasePage({ name }: { name: string }) {
+  const { data: lease, error } = useQuery<Lease>(`/leases/${encodeURIComponent(name)}`, PACE);
+  if (!lease) return <Heading title={name} note={error?.message ?? 'Loading'} />;
+  return (
+    <>
+      <Heading title={name} note={`Held by ${holderOf(lease)}`}>
+        <ReleaseButton lease={lease} />
+      </Heading>
+      <Panel title="Lease">
+        <Facts
+          facts={[
+            ['Owner', lease.owner],
+            ['Fencing token', lease.token],
+            ['Remaining', <Remaining lease={lease} />],
+            ['Granted', <Ago time={lease.grantedAt} />],
+          ]}
+        />
+      </Panel>
+      <Panel title={plural(lease.candidates.length, 'candidate')}>
+        {lease.candidates.length === 0 && <p class="empty">No program waits for this lease.</p>}
+        <ol class="rows">
+          {lease.candidates.map(({ holder, owner, since }, n) => (
+            <li>
+              <span>
+                {n + 1}. {holder}
+              </span>
+              <Ago time={since} />
+              <small>{owner}</small>
+            </li>
+          ))}
+        </ol>
+      </Panel>
+    </>
+  );
+}
+
+function holderOf(lease: Lease): string {
+  return `${lease.holder}${lease.revoked ? ' (revoked)' : ''}`;
+}
+
 function Remaining({ lease }: { lease: Lease }) {
-  if (lease.remainingMs == null) return <span class="muted">–</span>;
+  if (lease.remainingMs == null) return <span class="muted">unknown</span>;
   return <Usage label="Remaining" used={lease.remainingMs} total={lease.ttlMs} format={duration} warn={false} />;
 }
 
-function queueOf({ candidates: [first, ...rest] }: Lease): [string | undefined, string] {
-  return [first?.holder, rest.length ? `and ${rest.length} more` : ''];
+function queueOf({ candidates }: Lease): [string | undefined, string] {
+  const more = candidates.length - 1;
+  const atLeast = candidates.length === LISTED_CANDIDATES ? 'at least ' : '';
+  return [candidates[0]?.holder, more > 0 ? `and ${atLeast}${more} more` : ''];
 }
 
 function ReleaseButton({ lease }: { lease: Lease }) {
+  if (!isOperator.value) return null;
   const release = async () => {
-    const next = lease.candidates[0] ? `${lease.candidates[0].holder} gets it` : 'Any program can acquire it';
+    const next = lease.candidates[0] ? 'The first candidate gets it' : 'Any program can acquire it';
     const text = `${lease.holder} loses the lease ${lease.name}. ${next} within ${duration(lease.ttlMs)}, when its TTL is over.`;
     if (await ask('Take this lease away?', text, 'Release lease')) {
-      // A second attempt could take the lease from the next holder.
-      await attempt(() => request(`/leases/${encodeURIComponent(lease.name)}`, { method: 'DELETE' }));
+      // The token is the revision of this grant.
+      await send('DELETE', `/leases/${encodeURIComponent(lease.name)}?unchangedSince=${lease.token}`);
     }
   };
   return (
-    <button type="button" onClick={release} disabled={lease.revoked} aria-label={`Release ${lease.name}`}>
+    <ActionButton onClick={release} disabled={lease.revoked} aria-label={`Release ${lease.name}`}>
       Release
-    </button>
+    </ActionButton>
   );
 }

@@ -1,6 +1,8 @@
 // Login through an identity provider, by password or by API token.
+
 import { useEffect, useState } from 'preact/hooks';
 import { send } from '../api/client';
+import { BASE } from '../root';
 import { logIn, notice, useToken } from '../state/login';
 import { beginSignIn } from '../state/sign_in';
 import { Field, Form } from '../ui/dialog';
@@ -18,7 +20,7 @@ export function Login() {
   }, []);
   return (
     <main class="login">
-      <img src="/console/icon.svg" alt="" width="40" height="40" />
+      <img src={`${BASE}icon.svg`} alt="" width="40" height="40" />
       <h1>Log in to Regent</h1>
       {notice.value && <p role="status">{notice.value}</p>}
       {providers.map(({ name }) => (

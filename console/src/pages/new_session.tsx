@@ -61,7 +61,7 @@ function SessionForm({ template }: { template: Template }) {
   const onHostLost = spec.exclusive ? 'exclusive' : (spec.onHostLost ?? 'wait');
   const short = (amount: number) => `${Number(amount.toFixed(3))}`;
   const [variables, setVariables] = useState(1);
-  const secrets = useSecrets('user').secrets?.map((secret) => secret.name) ?? [];
+  const secrets = useSecrets('user')?.map((secret) => secret.name) ?? [];
   /** The page Homes links here with the name of a home. */
   const linked = place.value.query.get('home') ?? '';
   const [entered, setEntered] = useState<Record<string, string>>(linked ? { home: linked, persistentHome: 'yes' } : {});

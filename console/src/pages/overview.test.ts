@@ -1,29 +1,11 @@
 import { expect, test } from 'vitest';
-import type { Agent, Member, MetricSample, Session } from '../api/types';
-import { addUp } from '../state/usage';
+import type { Agent, Member, MetricSample } from '../api/types';
 import { machinesOf, writes } from './overview';
 
 test('writes are the growth of the revision', () => {
   const sample = (time: string, revision: number) => ({ time: `2026-01-01T00:00:${time}Z`, revision }) as MetricSample;
   const points = writes([sample('00', 10), sample('10', 30), sample('20', 30 + 2 ** 41), sample('30', 31 + 2 ** 41)]);
   expect(points.map((point) => point.value)).toEqual([2, 0.1]);
-});
-
-test('paused sessions reserve no CPU, and stopped and ended ones nothing', () => {
-  const session = (state: string, sleep?: string) =>
-    ({
-      state,
-      sleep,
-      agentId: 'a',
-      resources: { cpu: '2', cpuRequest: '500m', memory: '1Ki', gpu: 1 },
-    }) as unknown as Session;
-  const usage = addUp([
-    session('running'),
-    session('hibernated', 'paused'),
-    session('hibernated', 'stopped'),
-    session('failed'),
-  ]);
-  expect(usage.get('a')).toEqual({ sessions: 2, stopped: 1, cpu: 0.5, memory: 2048, gpu: 2 });
 });
 
 test('a node and an agent with one name are one machine', () => {

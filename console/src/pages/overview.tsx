@@ -1,40 +1,67 @@
 // The state of the cluster in one look, for operators.
 
 import type { ComponentChildren } from 'preact';
-import { useEffect, useState } from 'preact/hooks';
-import { poll, send } from '../api/client';
-import type { Agent, Cluster, Member, MetricSample } from '../api/types';
+import { send, withQuery } from '../api/client';
+import type { Agent, Cluster, Member, MetricSample, Session } from '../api/types';
 import { to } from '../router';
 import { stateOf } from '../session/status';
 import { cluster } from '../state/cluster';
-import { agents, commands, sessions } from '../state/live';
+import { sessions } from '../state/live';
 import { isAdmin } from '../state/login';
-import { loadOf, usageOf } from '../state/usage';
+import { useQuery } from '../state/query';
 import { plural } from '../text';
+import { ActionButton } from '../ui/action_button';
 import { Chart, type Point } from '../ui/chart';
-import { ask, attempt } from '../ui/dialog';
-import { Ago, Disk, Heading, Instructions, Panel, State, toneOf, Usage } from '../ui/show';
+import { ask, tell } from '../ui/dialog';
+import { Ago, Disk, Heading, Instructions, Panel, Stack, State, toneOf, Usage } from '../ui/show';
 import { type Column, Table } from '../ui/table';
+import { loadOf } from './agents';
 import { SESSION_STATES } from './sessions';
 
-const HISTORY_POLL_MS = 10_000;
+/** A node takes a sample every ten seconds. */
+const HISTORY_PACE = { everyMs: 10_000, minPauseMs: 5_000 };
 /** Agents in the overview: those with the highest load. */
 const BUSIEST = 8;
+/** Agents that the overview reads, besides those of nodes and those with the most sessions. */
+const FIRST_AGENTS = 25;
+
+interface AgentList {
+  agents: Agent[];
+  total: number;
+}
 
 export function Overview() {
   const status = cluster.value;
+  const first = useQuery<AgentList>(`/agents?limit=${FIRST_AGENTS}`).data;
+  const ids = [
+    ...(status?.members ?? []).flatMap((member) => member.name ?? []),
+    ...withMostSessions(sessions.all.value),
+  ];
+  const hasMore = first && first.total > first.agents.length && ids.length > 0;
+  const more = useQuery<AgentList>(hasMore ? withQuery('/agents', { ids: ids.join(',') }) : null).data;
+  const both = [...(first?.agents ?? []), ...(more?.agents ?? [])];
+  const agents = [...new Map(both.map((agent) => [agent.agentId, agent])).values()];
   return (
     <>
       <Heading title="Overview" note={status ? summary(status) : 'Loading'} />
       <Attention status={status} />
       <History />
-      {status && <Machines status={status} />}
+      {status && <Machines status={status} agents={agents} isPart={agents.length < (first?.total ?? 0)} />}
       <div class="halves">
         <SessionStates />
-        <BusiestAgents />
+        <BusiestAgents agents={agents} total={first?.total} />
       </div>
     </>
   );
+}
+
+function withMostSessions(all: readonly Session[]): string[] {
+  const counts = new Map<string, number>();
+  for (const { agentId, programRuns } of all) {
+    if (agentId && programRuns) counts.set(agentId, (counts.get(agentId) ?? 0) + 1);
+  }
+  const most = [...counts].sort(([a, ofA], [b, ofB]) => ofB - ofA || a.localeCompare(b)).slice(0, BUSIEST);
+  return most.map(([id]) => id).sort();
 }
 
 function summary(status: Cluster): string {
@@ -46,21 +73,24 @@ function summary(status: Cluster): string {
 
 /** Problems that the cluster reports, and records that wait for an operator. */
 function Attention({ status }: { status: Cluster | null }) {
-  const offline = agents.all.value.filter((agent) => agent.status === 'offline' && !hasProblem(agent, status));
-  const failed = commands.all.value.filter((command) => command.status === 'failed');
+  const offline = useQuery<AgentList>('/agents?status=offline&limit=1').data;
+  const failed = useQuery<{ total: number }>('/commands?status=failed&retryable=true&brief=true&limit=1').data;
+  const halted = useQuery<{ total: number }>('/rollouts?status=halted&limit=1').data;
+  const isKnown = status && offline && failed && halted && sessions.complete.value;
   const waiting = sessions.all.value.filter((session) => session.state === 'pending' && !session.agentId);
   const items: ComponentChildren[] = (status?.problems ?? []).map((problem) => <Problem problem={problem} />);
-  if (offline.length === 1) {
-    const id = offline[0]!.agentId;
+  if (offline?.total === 1 && !hasProblem(offline.agents[0]!, status)) {
+    const id = offline.agents[0]!.agentId;
     items.push(
       <>
         agent {id} is offline. <a href={to(['agents', id])}>Show agent {id}</a>
       </>,
     );
-  } else if (offline.length) {
+  } else if (offline && offline.total > 1) {
     items.push(
       <>
-        {offline.length} agents are offline. <a href={to(['agents'], { status: 'offline' })}>Show offline agents</a>
+        {plural(offline.total, 'agent')} are offline.{' '}
+        <a href={to(['agents'], { status: 'offline' })}>Show offline agents</a>
       </>,
     );
   }
@@ -72,10 +102,18 @@ function Attention({ status }: { status: Cluster | null }) {
       </>,
     );
   }
-  if (failed.length) {
+  if (halted?.total) {
     items.push(
       <>
-        {plural(failed.length, 'command')} failed. <a href={to(['commands'], { status: 'failed' })}>Show and retry</a>
+        {plural(halted.total, 'rollout')} halted.{' '}
+        <a href={to(['rollouts'], { status: 'halted' })}>Show halted rollouts</a>
+      </>,
+    );
+  }
+  if (failed?.total) {
+    items.push(
+      <>
+        {plural(failed.total, 'command')} failed. <a href={to(['commands'], { status: 'to retry' })}>Show and retry</a>
       </>,
     );
   }
@@ -91,7 +129,7 @@ function Attention({ status }: { status: Cluster | null }) {
           </ul>
         </>
       ) : (
-        <p>{status ? 'No problems found' : 'Loading'}</p>
+        <p>{isKnown ? 'No problems found' : 'Loading'}</p>
       )}
     </section>
   );
@@ -119,12 +157,7 @@ function Problem({ problem }: { problem: NonNullable<Cluster['problems']>[number
 }
 
 function History() {
-  const [samples, setSamples] = useState<readonly MetricSample[]>([]);
-  // Each node has its own history, so this read has no consistency to choose.
-  useEffect(
-    () => poll<{ samples: MetricSample[] }>('/cluster/history', HISTORY_POLL_MS, (body) => setSamples(body.samples)),
-    [],
-  );
+  const samples = useQuery<{ samples: MetricSample[] }>('/cluster/history', HISTORY_PACE).data?.samples ?? [];
   const points = (value: (sample: MetricSample) => number): Point[] =>
     samples.map((sample) => ({ time: Date.parse(sample.time), value: value(sample) }));
   return (
@@ -169,7 +202,7 @@ export function machinesOf(members: readonly Member[], allAgents: readonly Agent
   return [...withNode, ...others.map((agent) => ({ name: agent.agentId, agent }))];
 }
 
-function Machines({ status }: { status: Cluster }) {
+function Machines({ status, agents, isPart }: { status: Cluster; agents: readonly Agent[]; isPart: boolean }) {
   const newest = Math.max(...status.members.map((member) => member.appliedIndex ?? 0));
   const none = <span class="muted">–</span>;
   const ofNode = (show: (member: Member) => ComponentChildren) => (machine: Machine) =>
@@ -177,7 +210,7 @@ function Machines({ status }: { status: Cluster }) {
   const columns: Column<Machine>[] = [
     { title: 'Machine', text: ({ name, member }) => [name, member?.http.replace(/^https?:\/\//, '')], class: 'name' },
     { title: 'Node', show: ofNode((member) => <State value={member.reachable ? member.role : 'unreachable'} />) },
-    { title: 'Agent', show: ({ agent }) => (agent ? <State value={agentState(agent)} /> : none) },
+    { title: 'Agent', show: ({ agent }) => (agent ? <State value={agentState(agent)} /> : none), class: 'wide' },
     { title: 'Store', show: ofNode((member) => storeState(member, status) ?? none), class: 'wide' },
     { title: 'Last backup', show: ofNode((member) => <Ago time={member.lastBackupAt} />), class: 'wide' },
     { title: 'Lag', show: ofNode((member) => lag(member, newest)), class: 'wide short' },
@@ -190,14 +223,14 @@ function Machines({ status }: { status: Cluster }) {
     {
       title: 'Actions',
       show: ({ member }) => member && <NodeButtons member={member} status={status} />,
-      class: 'wide buttons node',
+      class: 'buttons node',
     },
   ];
   return (
-    <Panel title="Machines">
+    <Panel title="Machines" link={isPart && <a href={to(['agents'])}>Further agents</a>}>
       <Table
         label="Machines"
-        records={machinesOf(status.members, agents.all.value)}
+        records={machinesOf(status.members, agents)}
         columns={columns}
         keyOf={({ name, member }) => (member ? `${member.id}`.padStart(20) : name)}
         empty="Loading"
@@ -230,27 +263,29 @@ function NodeButtons({ member, status }: { member: Member; status: Cluster }) {
   const lead = async () => {
     const text = `Node ${id} becomes the leader. Writes wait for a moment and do not fail.`;
     if (await ask('Transfer leadership?', text, 'Transfer leadership')) {
-      await attempt(() => send('POST', '/cluster/transfer', { to: id }), `Node ${id} is the leader.`);
+      await send('POST', '/cluster/transfer', { to: id });
+      tell(`Node ${id} is the leader.`);
     }
   };
   const remove = async () => {
     const text = `Node ${id} leaves the cluster for good. Its id cannot be used again. Add another node first if this one voted.`;
     if (await ask('Remove this node?', text, `Remove node ${id}`)) {
-      await attempt(() => send('DELETE', `/cluster/members/${id}`), `Node ${id} was removed.`);
+      await send('DELETE', `/cluster/members/${id}`);
+      tell(`Node ${id} was removed.`);
     }
   };
   return (
     <>
       {member.reachable && member.voter && id !== status.leader && (
-        <button type="button" onClick={lead} aria-label={`Make leader: node ${id}`}>
+        <ActionButton onClick={lead} aria-label={`Make leader: node ${id}`}>
           Make leader
-        </button>
+        </ActionButton>
       )}
       {/* The problem of a dead machine names the command that replaces it together with its agent. */}
       {isAdmin.value && !member.reachable && !member.name && (
-        <button type="button" onClick={remove} aria-label={`Remove node ${id}`}>
+        <ActionButton onClick={remove} aria-label={`Remove node ${id}`}>
           Remove
-        </button>
+        </ActionButton>
       )}
     </>
   );
@@ -262,17 +297,10 @@ function SessionStates() {
     state,
     count: all.filter((shown) => shown === state).length,
   })).filter(({ count }) => count > 0);
-  let x = 0;
   return (
     <Panel title="Sessions" link={<a href={to(['sessions'])}>All sessions</a>}>
       {counts.length === 0 && <p class="empty">{sessions.complete.value ? 'No sessions' : 'Loading'}</p>}
-      <svg class="stack" viewBox="0 0 100 8" preserveAspectRatio="none" aria-hidden="true">
-        {counts.map(({ state, count }) => {
-          const width = (100 * count) / all.length;
-          x += width;
-          return <rect class={toneOf(state)} x={x - width} width={Math.max(0, width - 0.3)} height="8" />;
-        })}
-      </svg>
+      <Stack parts={counts.map(({ state, count }) => ({ tone: toneOf(state), count }))} />
       <ul class="legend">
         {counts.map(({ state, count }) => (
           <li>
@@ -286,23 +314,23 @@ function SessionStates() {
   );
 }
 
-function BusiestAgents() {
-  const all = agents.all.value;
-  const busiest = all
+function BusiestAgents({ agents, total }: { agents: readonly Agent[]; total: number | undefined }) {
+  const busiest = agents
     .map((agent) => ({ agent, load: loadOf(agent) }))
     .sort((a, b) => b.load - a.load || a.agent.agentId.localeCompare(b.agent.agentId))
     .slice(0, BUSIEST);
   return (
-    <Panel title="Agents" link={<a href={to(['agents'])}>{plural(all.length, 'agent')}</a>}>
-      {all.length === 0 && (
-        <p class="empty">{agents.complete.value ? 'No agents. Add one on the page Agents.' : 'Loading'}</p>
-      )}
+    <Panel
+      title="Agents"
+      link={<a href={to(['agents'])}>{total === undefined ? 'Loading' : plural(total, 'agent')}</a>}
+    >
+      {total === 0 && <p class="empty">No agents. Add one on the page Agents.</p>}
       <ul class="agents">
         {busiest.map(({ agent, load }) => (
           <li>
             <a href={to(['agents', agent.agentId])}>{agent.agentId}</a>
             <State value={agentState(agent)} />
-            <span>{plural(usageOf(agent).sessions, 'session')}</span>
+            <span>{plural(agent.allocated.sessions, 'session')}</span>
             <Usage label="Scarcest resource" used={load} total={1} text={`${Math.round(load * 100)} % reserved`} />
           </li>
         ))}

@@ -1,17 +1,15 @@
 // Identity providers with their rules, and a test of the sign-in, for admins.
 import { useEffect, useState } from 'preact/hooks';
-import { poll, send } from '../api/client';
-import type { Provider, ProviderTest } from '../api/types';
-import { users } from '../state/live';
+import { send } from '../api/client';
+import type { Provider, ProviderTest, User } from '../api/types';
+import { useAll, useQuery } from '../state/query';
 import { beginSignIn, testCallback } from '../state/sign_in';
 import { plural } from '../text';
 import { ask, attempt, Dialog, Field, FormDialog } from '../ui/dialog';
 import { Facts, Heading, Panel } from '../ui/show';
 
-const POLL_INTERVAL_MS = 2000;
-
 export function Providers() {
-  const [providers, setProviders] = useState<Provider[] | null>(null);
+  const providers = useQuery<{ providers: Provider[] }>('/identity-providers').data?.providers;
   const [asking, setAsking] = useState('');
   const [result, setResult] = useState<ProviderTest | null>(null);
   const test = async (name: string, body: object) =>
@@ -20,13 +18,10 @@ export function Providers() {
     const callback = testCallback.value;
     testCallback.value = null;
     if (callback) void attempt(() => test(callback().provider, { callback: callback() }));
-    return poll<{ providers: Provider[] }>('/identity-providers', POLL_INTERVAL_MS, (body) =>
-      setProviders(body.providers),
-    );
   }, []);
   return (
     <>
-      <Heading title="Providers" note={providers ? plural(providers.length, 'identity provider') : ''} />
+      <Heading title="Providers" note={providers ? plural(providers.length, 'identity provider') : 'Loading'} />
       {providers?.map((provider) => (
         <Settings key={provider.name} provider={provider} askForJwt={() => setAsking(provider.name)} />
       ))}
@@ -50,9 +45,10 @@ export function Providers() {
 
 function Settings({ provider, askForJwt }: { provider: Provider; askForJwt: () => void }) {
   const { name } = provider;
-  const count = plural(users.all.value.filter((user) => user.provider === name).length, 'user');
+  const users = useAll<User>(`/users?search=${name}`, 'users').data;
+  const count = users ? plural(users.filter((user) => user.provider === name).length, 'user') : 'Loading';
   const remove = async () => {
-    const text = `${count} will be logged out, and can no longer sign in. Their sessions and homes stay.`;
+    const text = 'All its users will be logged out, and can no longer sign in. Their sessions and homes stay.';
     if (await ask(`Delete ${name}?`, text, 'Delete provider'))
       await attempt(() => send('DELETE', `/identity-providers/${name}`));
   };

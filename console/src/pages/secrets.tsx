@@ -28,13 +28,13 @@ export function Secrets() {
 }
 
 function SecretList({ scope, title, empty }: { scope: Scope; title: string; empty: string }) {
-  const { secrets, reload } = useSecrets(scope);
+  const secrets = useSecrets(scope);
   /** Name of the secret in the open dialog. It is empty for a new secret. */
   const [editing, setEditing] = useState<string | null>(null);
   const remove = async ({ name }: Secret) => {
     const text = `Sessions that use ${name} keep running, but cannot start again without it.`;
     if (await ask('Delete this secret?', text, 'Delete secret')) {
-      await send('DELETE', pathOf(scope, name)).finally(reload);
+      await send('DELETE', pathOf(scope, name));
     }
   };
   const buttons = (secret: Secret) => (
@@ -62,10 +62,7 @@ function SecretList({ scope, title, empty }: { scope: Scope; title: string; empt
       {scope === 'user' ? 'Add secret' : 'Add for templates'}
     </button>
   );
-  const close = () => {
-    setEditing(null);
-    reload();
-  };
+  const close = () => setEditing(null);
   return (
     <Panel title={title} link={add}>
       <Table

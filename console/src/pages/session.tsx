@@ -1,8 +1,7 @@
 // One session: its details, log, terminal, files and desktop.
 
 import type { ComponentChildren } from 'preact';
-import { useEffect, useState } from 'preact/hooks';
-import { ApiProblem, poll } from '../api/client';
+import { useState } from 'preact/hooks';
 import { inPageWords } from '../api/page_words';
 import type { Session } from '../api/types';
 import { choose, isChosen, place, to } from '../router';
@@ -15,34 +14,25 @@ import { noteOf, stateOf } from '../session/status';
 import { Terminal } from '../session/terminal';
 import { sessions } from '../state/live';
 import { user } from '../state/login';
+import { useQuery } from '../state/query';
 import { TemplateIcon } from '../template';
 import { capitalised, withLocalTimes } from '../text';
 import { fullTime, Heading, State } from '../ui/show';
 
 /** These tabs start programs or take the keyboard, so a link from another site must not open them. */
 const INTERACTIVE = ['terminal', 'files', 'desktop'];
-/** Interval of reads for changes that cause no event, such as the last activity and the next action. */
-const REFRESH_INTERVAL_MS = 10_000;
+/** Only the leader knows the last activity, which is no change of the log. */
+const PACE = { everyMs: 10_000 };
 
 export function SessionPage({ name }: { name: string }) {
   const listed = sessions.all.value.find((session) => session.name === name);
-  const [details, setDetails] = useState<Session | null>(null);
-  const [error, setError] = useState('');
+  const { data: details = null, error } = useQuery<Session>(`/sessions/${encodeURIComponent(name)}`, PACE);
   /** Tabs that stay alive while another one is shown. */
   const [opened] = useState(() => new Set<string>());
-  useEffect(() => {
-    const show = (session: Session) => {
-      setDetails(session);
-      setError('');
-    };
-    const fail = (failure: Error) => failure instanceof ApiProblem && setError(failure.message);
-    // Only the leader knows the last activity, so this read cannot be stale.
-    return poll(`/sessions/${encodeURIComponent(name)}`, REFRESH_INTERVAL_MS, show, fail);
-  }, [name, listed?.updatedAt, listed && stateOf(listed)]);
 
   const current = details?.id === listed?.id ? details : null;
   const session = listed ? { ...listed, ports: current?.ports ?? listed.ports } : details;
-  if (!session) return <Heading title={name} note={error || 'Loading'} />;
+  if (!session) return <Heading title={name} note={error?.message ?? 'Loading'} />;
   const vnc = desktopPort(session);
   const isLive = !hasEnded(session);
   const wanted = place.value.path[2] ?? '';

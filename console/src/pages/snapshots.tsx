@@ -20,7 +20,7 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
   const [error, setError] = useState('');
   const [browsing, setBrowsing] = useState<Snapshot | null>(null);
   const [saves, setSaves] = useState<Snapshot[]>([]);
-  // The page reads `home` again after each of its events.
+  // The history changes only together with the home.
   useEffect(() => {
     const stop = new AbortController();
     if (home.savedAt) {
@@ -30,7 +30,7 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
         .catch((failure: Error) => stop.signal.aborted || setError(failure.message));
     }
     return () => stop.abort();
-  }, [home]);
+  }, [JSON.stringify(home)]);
 
   /** Sends a request about a save, unless its name or that of the home now means another one. */
   const change = async (save: Snapshot, method: string, path: string, body?: object) => {

@@ -101,7 +101,6 @@ export function TemplatePage({ name }: { name: string }) {
 async function remove(template: Template): Promise<void> {
   const text = `Users can no longer start ${titleOf(template)}. Its sessions continue. If it is reserved, their owners can no longer open them.`;
   if (!(await ask('Delete this template?', text, 'Delete template'))) return;
-  await requireTemplate(template);
-  await send('DELETE', `/templates/${template.name}`);
+  await send('DELETE', `/templates/${template.name}?unchangedSince=${await requireTemplate(template)}`);
   go(to(['templates']));
 }

@@ -1,19 +1,40 @@
 // Users, their quotas and all API tokens, for admins.
 import { useState } from 'preact/hooks';
-import { send } from '../api/client';
-import type { User } from '../api/types';
-import { tokens, users } from '../state/live';
+import { type ListPage, readAll, readAt, send, withQuery } from '../api/client';
+import type { ApiToken, Quota, User } from '../api/types';
+import { place } from '../router';
 import { user as self } from '../state/login';
-import { bytes, cores, plural, quantity } from '../text';
-import { ask, attempt, Field, FormDialog, tell } from '../ui/dialog';
-import { matchesSearch, Search } from '../ui/filters';
+import { useQuery } from '../state/query';
+import { bytes, cores, limit, plural, quantity } from '../text';
+import { ActionButton } from '../ui/action_button';
+import { ask, Field, FormDialog, tell } from '../ui/dialog';
+import { Search } from '../ui/filters';
+import { PageLinks, usePage } from '../ui/paging';
 import { Facts, Heading, Usage } from '../ui/show';
 import { type Column, Table } from '../ui/table';
 import { Tokens } from '../ui/tokens';
 
+const ROLES = ['user', 'operator', 'admin'];
+/** Tokens that a question names. */
+const NAMED_TOKENS = 10;
+const LIMITS = [
+  { name: 'sessions', label: 'Sessions', type: 'number' },
+  { name: 'cpu', label: 'CPU', type: 'text' },
+  { name: 'memory', label: 'Memory', type: 'text' },
+  { name: 'disk', label: 'Disk', type: 'text' },
+  { name: 'gpu', label: 'GPUs', type: 'number' },
+] as const;
+
+/** A user, and the revision at which the page has read that. */
+interface Shown {
+  user: User;
+  revision: number;
+}
+
 export function Users() {
   const [creating, setCreating] = useState(false);
-  const [editing, setEditing] = useState<User | null>(null);
+  const [editing, setEditing] = useState<Shown | null>(null);
+  const page = usePage<User>(withQuery('/users', { search: place.value.query.get('q') }), 'users');
   const columns: Column<User>[] = [
     // People can often choose their display name, so it never stands alone.
     {
@@ -31,33 +52,23 @@ export function Users() {
     },
     {
       title: 'CPU',
-      show: (user) => (
-        <Usage label="CPU" used={quantity(user.used.cpu)} total={quantity(user.quota.cpu) || null} format={cores} />
-      ),
+      show: (user) => <Usage label="CPU" used={quantity(user.used.cpu)} total={limit(user.quota.cpu)} format={cores} />,
       by: (user) => quantity(user.used.cpu),
       class: 'wide',
     },
     {
       title: 'Memory',
       show: (user) => (
-        <Usage
-          label="Memory"
-          used={quantity(user.used.memory)}
-          total={quantity(user.quota.memory) || null}
-          format={bytes}
-        />
+        <Usage label="Memory" used={quantity(user.used.memory)} total={limit(user.quota.memory)} format={bytes} />
       ),
       by: (user) => quantity(user.used.memory),
       class: 'wide amount',
     },
     {
       title: 'Disk',
-      // Only a list has the sum; an event does not.
       show: ({ used, quota }) =>
         used.disk ? (
-          <Usage label="Disk" used={quantity(used.disk)} total={quantity(quota.disk)} format={bytes} />
-        ) : quota.disk ? (
-          `limit ${bytes(quantity(quota.disk))}`
+          <Usage label="Disk" used={quantity(used.disk)} total={limit(quota.disk)} format={bytes} />
         ) : (
           'no limit'
         ),
@@ -68,25 +79,26 @@ export function Users() {
       title: 'Actions',
       show: (user) => (
         <>
-          <button type="button" onClick={() => setEditing(user)} aria-label={`Edit ${user.username}`}>
+          <button
+            type="button"
+            onClick={() => setEditing({ user, revision: page.revision })}
+            aria-label={`Edit ${user.username}`}
+          >
             Edit
           </button>
           {user.username !== self.value?.username && (
-            <button type="button" onClick={() => remove(user)} aria-label={`Delete ${user.username}`}>
+            <ActionButton onClick={() => remove(user)} aria-label={`Delete ${user.username}`}>
               Delete
-            </button>
+            </ActionButton>
           )}
         </>
       ),
-      class: 'buttons pair',
+      class: 'buttons both',
     },
   ];
-  const shown = users.all.value.filter((user) =>
-    matchesSearch(user.username, user.role, user.displayName ?? '', user.provider ?? '', ...(user.groups ?? [])),
-  );
   return (
     <>
-      <Heading title="Users" note={plural(shown.length, 'user')}>
+      <Heading title="Users" note={page.count('user')}>
         <Search label="Search users" />
         <button type="button" class="primary" onClick={() => setCreating(true)}>
           Add user
@@ -94,33 +106,39 @@ export function Users() {
       </Heading>
       <Table
         label="Users"
-        records={shown}
+        records={page.records}
+        isPart={page.isPart}
         columns={columns}
         keyOf={(user) => user.username}
-        empty={users.complete.value ? 'No user matches.' : 'Loading'}
+        empty={page.empty('No user matches.')}
       />
+      <PageLinks page={page} label="users" />
       <Tokens />
       {creating && <CreateUser onClose={() => setCreating(false)} />}
-      {editing && <EditUser user={editing} onClose={() => setEditing(null)} />}
+      {editing && <EditUser shown={editing} onClose={() => setEditing(null)} />}
     </>
   );
 }
 
-async function remove(user: User): Promise<void> {
-  const remaining = tokens.all.value
-    .filter((token) => token.createdBy === user.username && token.user !== user.username && !token.join)
+async function remove({ username }: User): Promise<void> {
+  const sessions = await readAt<ListPage>(withQuery('/sessions?live=true&limit=1', { user: username }));
+  const tokens = await readAll<ApiToken>('/tokens', 'tokens');
+  const remaining = tokens.body
+    .filter((token) => token.createdBy === username && token.user !== username && !token.join)
     .map((token) => `${token.id} (${token.agentId ? `agent ${token.agentId}` : `user ${token.user}`})`);
+  const further = remaining.length > NAMED_TOKENS ? `, and ${remaining.length - NAMED_TOKENS} more` : '';
   const warning = remaining.length
-    ? ` Tokens that this user has created for others can remain: ${remaining.join(', ')}.`
+    ? ` Tokens that this user has created for others can remain: ${remaining.slice(0, NAMED_TOKENS).join(', ')}${further}.`
     : '';
-  const text = `User ${user.username} is deleted, with all own tokens. ${plural(user.used.sessions, 'session')} will be ended. Homes are kept for 30 days.${warning}`;
-  if (await ask('Delete this user?', text, 'Delete user'))
-    await attempt(() => send('DELETE', `/users/${user.username}`));
+  const text = `User ${username} is deleted, with all own tokens. ${plural(sessions.body.total, 'session')} will be ended. Homes are kept for 30 days.${warning}`;
+  if (await ask('Delete this user?', text, 'Delete user')) {
+    await send('DELETE', `/users/${encodeURIComponent(username)}?unchangedSince=${sessions.revision}`);
+  }
 }
 
 function CreateUser({ onClose }: { onClose: () => void }) {
   const submit = ({ username, password, role, ...quota }: Record<string, string>) =>
-    send('POST', '/users', { username, password, role, quota: quotaOf(quota) });
+    send('POST', '/users', { username, ...(password && { password }), role, quota: changedLimits(quota, {}) });
   return (
     <FormDialog title="Add a user" action="Add user" submit={submit} onClose={onClose}>
       <Field label="User name" name="username" required />
@@ -128,21 +146,29 @@ function CreateUser({ onClose }: { onClose: () => void }) {
         label="Password"
         name="password"
         type="password"
-        required
-        hint="8 characters or more"
+        hint="8 characters or more. A user without one can only use tokens."
         autocomplete="new-password"
       />
-      <Field label="Role" name="role" options={['user', 'operator', 'admin']} />
+      <Field label="Role" name="role" options={ROLES} />
       <QuotaFields />
     </FormDialog>
   );
 }
 
-function EditUser({ user, onClose }: { user: User; onClose: () => void }) {
-  const submit = async ({ password, ...quota }: Record<string, string>) => {
-    await send('PUT', `/users/${user.username}/quota`, quotaOf(quota));
-    if (password) await send('PUT', `/users/${user.username}/password`, { password });
-    tell(`User ${user.username} was changed.`);
+function EditUser({ shown: { user, revision }, onClose }: { shown: Shown; onClose: () => void }) {
+  const role = user.provider ? (user.maxRole ?? 'admin') : user.role;
+  const submit = async ({ password, role: chosen, ...limits }: Record<string, string>) => {
+    const quota = changedLimits(limits, user.ownQuota ?? {});
+    const changes = {
+      ...(chosen !== role && { role: chosen }),
+      ...(Object.keys(quota).length > 0 && { quota }),
+      ...(password && { password }),
+    };
+    if (Object.keys(changes).length === 0) return;
+    await send('PATCH', `/users/${encodeURIComponent(user.username)}?unchangedSince=${revision}`, changes);
+    tell(
+      `User ${user.username} was changed.${password ? ' The new password is stored, and the logins have ended.' : ''}`,
+    );
   };
   const isSelf = user.username === self.value?.username;
   return (
@@ -154,7 +180,14 @@ function EditUser({ user, onClose }: { user: User; onClose: () => void }) {
           ['Groups', user.groups?.join(', ')],
         ]}
       />
-      <QuotaFields user={user} />
+      <Field
+        label={user.provider ? 'Highest role' : 'Role'}
+        name="role"
+        options={ROLES}
+        value={role}
+        hint={user.provider && `The rules of ${user.provider} decide the role, up to this one. Now it is ${user.role}.`}
+      />
+      <QuotaFields own={user.ownQuota} />
       {!isSelf && !user.provider && (
         <Field
           label="New password"
@@ -168,33 +201,33 @@ function EditUser({ user, onClose }: { user: User; onClose: () => void }) {
   );
 }
 
-function QuotaFields({ user }: { user?: User }) {
+function QuotaFields({ own = {} }: { own?: Quota | undefined }) {
+  const defaults = useQuery<Quota>('/cluster/default-quota').data ?? {};
   return (
     <fieldset>
       <legend>Quota for all sessions together</legend>
+      <small>An empty field has the default quota. That applies only to the role “user”.</small>
       <div class="columns">
-        <Field
-          label="Sessions"
-          name="sessions"
-          type="number"
-          placeholder="default"
-          value={`${user?.quota.sessions ?? ''}`}
-        />
-        <Field label="CPU" name="cpu" placeholder="no limit" value={`${user?.quota.cpu ?? ''}`} />
-        <Field label="Memory" name="memory" placeholder="no limit" value={`${user?.quota.memory ?? ''}`} />
-        <Field label="Disk" name="disk" placeholder="no limit" value={`${user?.quota.disk ?? ''}`} />
-        <Field label="GPUs" name="gpu" type="number" placeholder="no limit" value={`${user?.quota.gpu ?? ''}`} />
+        {LIMITS.map(({ name, label, type }) => (
+          <Field
+            label={label}
+            name={name}
+            type={type}
+            placeholder={defaults[name] == null ? 'default' : `default: ${defaults[name]}`}
+            value={`${own[name] ?? ''}`}
+          />
+        ))}
       </div>
     </fieldset>
   );
 }
 
-function quotaOf({ sessions, cpu, memory, disk, gpu }: Record<string, string>) {
-  return {
-    ...(sessions && { sessions: Number(sessions) }),
-    ...(cpu && { cpu }),
-    ...(memory && { memory }),
-    ...(disk && { disk }),
-    ...(gpu && { gpu: Number(gpu) }),
+/** Returns the limits of a form that differ from the stored ones. Null removes a limit. */
+function changedLimits(values: Record<string, string>, stored: Quota): Quota {
+  const changed = LIMITS.filter(({ name }) => (values[name] ?? '') !== `${stored[name] ?? ''}`);
+  const parsed = (text: string | undefined, type: string) => {
+    if (!text) return null;
+    return type === 'number' ? Number(text) : text;
   };
+  return Object.fromEntries(changed.map(({ name, type }) => [name, parsed(values[name], type)]));
 }

@@ -1,11 +1,12 @@
 // Sessions as cards: the user's own above the catalogue, and those that others have shared with the user.
 import type { ComponentChildren } from 'preact';
-import { useEffect, useState } from 'preact/hooks';
-import { poll, stale } from '../api/client';
+import { useState } from 'preact/hooks';
+import { MAX_PAGE } from '../api/client';
 import type { Session } from '../api/types';
 import { to } from '../router';
 import { sessions } from '../state/live';
 import { user } from '../state/login';
+import { useQuery } from '../state/query';
 import { TemplateIcon } from '../template';
 import { State } from '../ui/show';
 import { isCurrent } from './actions';
@@ -13,10 +14,9 @@ import { rankOf, stateOf } from './status';
 
 /** Cards that are shown at first. */
 const RECENT = 4;
-/** Guests get no events, so the list is read again. */
-const SHARED_INTERVAL_MS = 5_000;
-/** The longest page of the API. */
-const MAX_SHARED = 1_000;
+const SHARED = `/sessions?shared=true&live=true&limit=${MAX_PAGE}`;
+/** All users have this list open, and it rarely changes. */
+const SHARED_PACE = { minPauseMs: 3_000 };
 
 export function OwnSessions() {
   const own = sessions.all.value.filter((session) => session.user === user.value?.username && isCurrent(session));
@@ -24,14 +24,10 @@ export function OwnSessions() {
 }
 
 export function SharedSessions() {
-  const [shared, setShared] = useState<Session[]>([]);
+  const shared = useQuery<{ sessions: Session[] }>(SHARED, SHARED_PACE).data?.sessions ?? [];
   const [count, setCount] = useState(RECENT);
-  useEffect(() => {
-    const path = stale(`/sessions?shared=true&live=true&limit=${MAX_SHARED}`);
-    return poll<{ sessions: Session[] }>(path, SHARED_INTERVAL_MS, (body) => setShared(body.sessions));
-  }, []);
   const more = (
-    <button type="button" class="link" onClick={() => setCount(MAX_SHARED)}>
+    <button type="button" class="link" onClick={() => setCount(MAX_PAGE)}>
       Show all
     </button>
   );

@@ -8,6 +8,7 @@ import { reword } from '../api/page_words';
 import type { Session, SessionUsage, TimelineEntry } from '../api/types';
 import { go, to } from '../router';
 import { isOperator, user } from '../state/login';
+import { useQuery } from '../state/query';
 import { findTemplate, sizeOf, titleOf } from '../template';
 import { bytes, cores, quantity, withLocalTimes } from '../text';
 import { ActionButton } from '../ui/action_button';
@@ -20,8 +21,6 @@ import { exitText } from './status';
 const USAGE_INTERVAL_MS = 2_000;
 /** Measurements in the charts: about five minutes. */
 const SAMPLES = 100;
-/** Interval of reads for entries of the timeline that change no session. */
-const REFRESH_INTERVAL_MS = 10_000;
 
 const ISOLATION: Record<string, string> = {
   none: 'none (shared machine)',
@@ -243,11 +242,7 @@ function Home({ session, name }: { session: Session; name: string }) {
 }
 
 function Timeline({ session }: { session: Session }) {
-  const [entries, setEntries] = useState<TimelineEntry[]>([]);
-  useEffect(() => {
-    const path = stale(`/sessions/${session.name}/timeline`);
-    return poll<{ entries: TimelineEntry[] }>(path, REFRESH_INTERVAL_MS, (body) => setEntries(body.entries));
-  }, [session.name, session.updatedAt]);
+  const entries = useQuery<{ entries: TimelineEntry[] }>(`/sessions/${session.name}/timeline`).data?.entries ?? [];
   return (
     <Panel title="Timeline">
       <ol class="timeline" tabIndex={0} aria-label="Events, newest first">

@@ -5,14 +5,10 @@ import { drainedOf, exitText, reasonOf, stateOf } from './status';
 
 const session = (state: string, more = {}) => ({ name: 's', state, agentId: 'a', reason: '', ...more }) as Session;
 
-test('the status of the agent overrides that in the session', () => {
-  const [offline, online] = [new Map([['a', true]]), new Map([['a', false]])];
-  const marked = session('running', { agentOffline: true, reason: 'agent a has been offline' });
-  expect(stateOf(session('running'), offline)).toBe('unreachable');
-  expect(reasonOf(session('running'), offline)).toBe('Agent a is offline.');
-  expect(stateOf(session('failed'), offline)).toBe('failed');
-  expect(stateOf(marked, new Map())).toBe('unreachable');
-  expect([stateOf(marked, online), reasonOf(marked, online)]).toEqual(['running', '']);
+test('a running session of an offline agent is unreachable', () => {
+  const running = session('running', { agentOffline: true });
+  expect([stateOf(running), reasonOf(running)]).toEqual(['unreachable', 'Agent a is offline.']);
+  expect(stateOf(session('failed', { agentOffline: true }))).toBe('failed');
 });
 
 test('an ended session offers actions until it is deleted', () => {

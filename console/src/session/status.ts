@@ -1,20 +1,15 @@
 // Describes the state of a session. A running session whose agent is offline is `unreachable`.
 import type { Session } from '../api/types';
-import { offlineAgents } from '../state/offline';
 
 const RANKS: Record<string, number> = { running: 0, hibernated: 2, failed: 3, lost: 3, terminated: 4 };
 
-export function stateOf(session: Session, offline = offlineAgents.value): Session['state'] | 'unreachable' {
-  const isOffline = offline.get(session.agentId ?? '') ?? session.agentOffline;
-  return (session.state === 'running' || session.programRuns) && isOffline ? 'unreachable' : session.state;
+export function stateOf(session: Session): Session['state'] | 'unreachable' {
+  return (session.state === 'running' || session.programRuns) && session.agentOffline ? 'unreachable' : session.state;
 }
 
 /** Returns the reason for the state. The page of the session adds the next action. */
-export function reasonOf(session: Session, offline = offlineAgents.value): string {
-  const state = stateOf(session, offline);
-  if (state === 'unreachable') return `Agent ${session.agentId} is offline.`;
-  // The agent has returned since the session was read, so the reason is stale.
-  return state === 'running' && session.agentOffline ? '' : session.reason;
+export function reasonOf(session: Session): string {
+  return stateOf(session) === 'unreachable' ? `Agent ${session.agentId} is offline.` : session.reason;
 }
 
 /** Returns the reason, and whether the session is outdated, paused or stopped. */

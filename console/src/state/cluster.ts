@@ -1,61 +1,78 @@
-// Status of the cluster, as the node that this page uses sees it.
-import { effect, signal } from '@preact/signals';
-import { pause, read } from '../api/client';
+// Reads the status of the cluster and the user's own account again and again. Their answers show whether the page is current.
+import { computed, effect, signal } from '@preact/signals';
+import { parse, pause, read, request } from '../api/client';
 import { nodes } from '../api/nodes';
-import type { Cluster } from '../api/types';
-import { memberChanges, reconnect } from './live';
+import type { Cluster, User } from '../api/types';
+import { outdated, reconnect } from './contact';
 import { user } from './login';
 
-const POLL_MS = 3_000;
-/** Time in which a working node answers with its status. It needs no other node for that. */
-const ANSWER_MS = 5_000;
+const POLL_MS = 2_000;
+/** Time in which a working node answers, also during an election. */
+const ANSWER_MS = 4_000;
 
 export const cluster = signal<Cluster | null>(null);
 /** Message about a node that failed. The page shows it in a corner. */
 export const lostNode = signal('');
-/** True while no node answers. */
-export const unreachable = signal(false);
 
-/** Polls the status while a user is logged in. */
+/** Polls while a user is logged in. */
 export function start(): void {
-  let stop = new AbortController();
+  const login = computed(() => user.value?.id);
   effect(() => {
-    memberChanges.value;
-    stop.abort();
-    stop = new AbortController();
-    if (user.value) void poll(stop.signal);
-    else cluster.value = null;
+    const stop = new AbortController();
+    cluster.value = null;
+    outdated.value = '';
+    if (login.value !== undefined) void poll(stop.signal);
+    return () => stop.abort();
   });
   let last = nodes.current.value;
   nodes.current.subscribe((url) => {
-    const failed = cluster.value?.members.find((member) => member.http === last);
-    if (url !== last) {
-      lostNode.value = `Node ${failed?.id ?? last} did not answer`;
-      reconnect();
-    }
+    if (url === last) return;
+    const failed = cluster.peek()?.members.find((member) => member.http === last);
+    // Without a quorum, the page tries all nodes in turn.
+    if (!outdated.peek()) lostNode.value = `Node ${failed?.id ?? last} did not answer`;
     last = url;
+    reconnect();
   });
 }
 
 async function poll(signal: AbortSignal): Promise<void> {
   while (!signal.aborted) {
-    const node = nodes.current.peek();
-    try {
-      const status = await read<Cluster>('/cluster', AbortSignal.any([signal, AbortSignal.timeout(ANSWER_MS)]));
-      if (signal.aborted) return;
-      nodes.learn(status.members.map((member) => member.http));
-      // Behind a proxy, the page does not know which node sends its events.
-      if (unreachable.peek() || hasLostMember(cluster.peek(), status)) reconnect();
-      cluster.value = status;
-      unreachable.value = false;
-    } catch {
-      if (signal.aborted) return;
-      // The page marks its data as old until a node answers.
-      unreachable.value = true;
-      nodes.failed(node);
+    const problem = await check(signal);
+    if (signal.aborted) return;
+    if (problem !== outdated.peek()) {
+      outdated.value = problem;
+      reconnect();
     }
     await pause(POLL_MS, signal);
   }
+}
+
+/** Returns the reason why the page may be outdated. Then it also leaves the node, which may be cut off from the others. */
+async function check(stop: AbortSignal): Promise<string> {
+  const inTime = () => AbortSignal.any([stop, AbortSignal.timeout(ANSWER_MS)]);
+  let node = nodes.current.peek();
+  let problem = 'No node answers';
+  try {
+    const status = await read<Cluster>('/cluster', inTime());
+    if (stop.aborted) return '';
+    node = nodes.current.peek();
+    nodes.learn(status.members.map((member) => member.http));
+    // Behind a proxy, the page does not know which node sends its events.
+    if (hasLostMember(cluster.peek(), status)) reconnect();
+    cluster.value = status;
+
+    // A quorum confirms this read. Its revision makes all other reads follow.
+    const confirmed = await request('/auth/me', { signal: inTime(), isLastAttempt: true }).catch(() => null);
+    const account = await (confirmed ? parse<User>(confirmed) : read<User>('/auth/me', inTime()));
+    if (stop.aborted) return '';
+    if (JSON.stringify(account) !== JSON.stringify(user.peek())) user.value = account;
+    if (confirmed) return '';
+    problem = `Node ${status.node} has no quorum`;
+  } catch {
+    if (stop.aborted) return '';
+  }
+  nodes.failed(node);
+  return problem;
 }
 
 function hasLostMember(before: Cluster | null, now: Cluster): boolean {

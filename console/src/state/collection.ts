@@ -7,6 +7,8 @@ const PUBLISH_MS = 100;
 interface Entry<T> {
   record: T | null;
   revision: number;
+  /** An event lacks the values that a node derives from other records. */
+  isFromEvent: boolean;
 }
 
 /**
@@ -19,27 +21,30 @@ export class Collection<T> {
   /** False until all pages are read once. */
   readonly complete = signal(false);
   /** True between `begin` and `end`. */
-  loading = false;
+  private loading = false;
   private entries = new Map<string, Entry<T>>();
+  /** The entries from before `begin`. */
+  private former = new Map<string, Entry<T>>();
   private timer: ReturnType<typeof setTimeout> | undefined;
 
   constructor(private readonly keyOf: (record: T) => string) {}
 
   /** Starts to read all records again. The old ones stay visible until `end`. */
   begin(): void {
+    if (!this.loading) this.former = this.entries;
     this.entries = new Map();
     this.loading = true;
   }
 
   /** Adds a page that a node read at this revision. */
   addPage(records: readonly T[], revision: number): void {
-    for (const record of records) this.set(this.keyOf(record), record, revision);
+    for (const record of records) this.set(this.keyOf(record), { record, revision, isFromEvent: false });
     if (!this.complete.value) this.publish();
   }
 
   /** Applies an event. `record` is null if it was deleted. */
   change(key: string, record: T | null, revision: number): void {
-    this.set(key, record, revision);
+    this.set(key, { record, revision, isFromEvent: true });
     if (this.loading) return;
     if (!record) this.entries.delete(key);
     this.timer ??= setTimeout(() => this.publish(), PUBLISH_MS);
@@ -48,25 +53,28 @@ export class Collection<T> {
   /** Ends the reading: records that no page contained are gone. */
   end(): void {
     this.loading = false;
+    this.former = new Map();
     for (const [key, entry] of this.entries) if (!entry.record) this.entries.delete(key);
     this.publish();
     this.complete.value = true;
   }
 
   get(key: string): T | undefined {
-    return this.entries.get(key)?.record ?? undefined;
+    return (this.entries.get(key) ?? this.former.get(key))?.record ?? undefined;
   }
 
   /** Removes everything, when the user logs out. */
   clear(): void {
     this.begin();
+    this.former = new Map();
     this.complete.value = false;
     this.publish();
   }
 
-  private set(key: string, record: T | null, revision: number): void {
+  private set(key: string, entry: Entry<T>): void {
     const known = this.entries.get(key);
-    if (!known || known.revision <= revision) this.entries.set(key, { record, revision });
+    const isPreferred = known?.revision === entry.revision && (known.isFromEvent || !entry.isFromEvent);
+    if (!known || known.revision < entry.revision || isPreferred) this.entries.set(key, entry);
   }
 
   private publish(): void {

@@ -1,7 +1,8 @@
 // The API token and its user. All tabs share it through `localStorage`, which browsers never copy to another origin.
 import { computed, signal } from '@preact/signals';
-import { ApiProblem, parse, read, refusal, send, token } from '../api/client';
+import { ApiProblem, parse, read, refusal, revision, send, token } from '../api/client';
 import type { User } from '../api/types';
+import { ROOT } from '../root';
 import { place } from '../router';
 import { ask, attempt } from '../ui/dialog';
 
@@ -37,7 +38,10 @@ export async function resume(): Promise<void> {
 /** Exchanges the token of `regent cluster console-link`, which works once, for a login. */
 async function redeemLink(secret: string): Promise<void> {
   // Not through `send`, which would end the current login if the link is used up.
-  const response = await fetch('/api/v1/auth/link', { method: 'POST', headers: { authorization: `Bearer ${secret}` } });
+  const response = await fetch(`${ROOT}/api/v1/auth/link`, {
+    method: 'POST',
+    headers: { authorization: `Bearer ${secret}` },
+  });
   const answer = await parse<{ token: string; user: User; detail: string }>(response);
   if (!response.ok) throw new Error(`Cannot log in: ${answer.detail}.`);
   enter(answer.token, answer.user, true);
@@ -67,9 +71,9 @@ export async function logIn(username: string, password: string): Promise<void> {
   enter(answer.token, answer.user, true);
 }
 
-export async function logOut(): Promise<void> {
+export async function logOut(reason = ''): Promise<void> {
   if (localStorage.getItem(OWN)) await send('POST', '/auth/logout').catch(() => {});
-  leave('');
+  leave(reason);
 }
 
 /** Stores a login. */
@@ -89,6 +93,8 @@ function leave(reason: string): void {
   notice.value = reason;
   token.value = null;
   user.value = null;
+  // The next login may be to another cluster at this address.
+  revision.value = 0;
 }
 
 function report(error: unknown): void {

@@ -2,6 +2,7 @@
 import { signal } from '@preact/signals';
 import { send } from '../api/client';
 import type { User } from '../api/types';
+import { ROOT } from '../root';
 import { go, place, to } from '../router';
 import { enter, notice } from './login';
 
@@ -21,7 +22,7 @@ export const testCallback = signal<(() => { provider: string }) | null>(null);
 
 /** Sends the browser to the login page of a provider. */
 export async function beginSignIn(provider: string, isTest = false): Promise<void> {
-  const body = { provider, origin: location.origin };
+  const body = { provider, origin: ROOT };
   const { url, verifier } = await send<{ url: string; verifier: string }>('POST', '/auth/oidc', body);
   const state = new URL(url).searchParams.get('state') ?? '';
   const flow: Flow = { verifier, state, isTest, page: location.pathname + location.search + location.hash };
@@ -50,7 +51,7 @@ export async function finishSignIn(): Promise<void> {
         `the provider answered ${/^\w{1,40}$/.exec(query.get('error') ?? '') ?? 'without a code'}${why ? `: ${why}` : ''}`,
       );
     }
-    return { provider, origin: location.origin, verifier: flow.verifier, state, code };
+    return { provider, origin: ROOT, verifier: flow.verifier, state, code };
   };
   if (flow?.isTest) {
     testCallback.value = callback;

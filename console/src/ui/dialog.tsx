@@ -21,6 +21,7 @@ let messageTimer: ReturnType<typeof setTimeout> | undefined;
 
 /** Asks once before a destructive action. */
 export function ask(title: string, text: string, action: string): Promise<boolean> {
+  question.peek()?.answer(false);
   return new Promise((answer) => (question.value = { title, text, action, answer }));
 }
 
@@ -59,7 +60,8 @@ export function Questions() {
             <button type="button" onClick={() => close(false)}>
               Cancel
             </button>
-            <button type="button" class="danger" onClick={() => close(true)}>
+            {/* The second click of a double click may have been meant for the button that has asked. */}
+            <button type="button" class="danger" onClick={(event) => event.detail > 1 || close(true)}>
               {asked.action}
             </button>
           </footer>
@@ -119,8 +121,12 @@ export function Form(props: {
 }) {
   const [error, setError] = useState('');
   const [busy, setBusy] = useState(false);
+  // A second submit can arrive before the render that disables the button.
+  const isRunning = useRef(false);
   const submit = async (event: SubmitEvent) => {
     event.preventDefault();
+    if (isRunning.current) return;
+    isRunning.current = true;
     const data = new FormData(event.currentTarget as HTMLFormElement, event.submitter);
     const values: Record<string, string> = {};
     for (const [name, value] of data) values[name] = typeof value === 'string' ? value.trim() : '';
@@ -134,6 +140,7 @@ export function Form(props: {
     } catch (failure) {
       setError((failure as Error).message);
     }
+    isRunning.current = false;
     setBusy(false);
   };
   return (
@@ -151,12 +158,17 @@ export function Form(props: {
           </button>
         )}
         {props.more}
-        <button type="submit" class="primary" disabled={busy}>
+        <button type="submit" class="primary" disabled={busy} onClick={ignoreSecondClick}>
           {props.action}
         </button>
       </footer>
     </form>
   );
+}
+
+/** A fast request ends between the two clicks of a double click. */
+function ignoreSecondClick(event: MouseEvent): void {
+  if (event.detail > 1) event.preventDefault();
 }
 
 export function Field(props: {
@@ -173,6 +185,8 @@ export function Field(props: {
   options?: readonly string[];
   /** Texts of the `options`, if they differ from the values. */
   labels?: readonly string[];
+  /** Values that the browser offers for a text. */
+  suggestions?: readonly string[];
 }) {
   const id = useId();
   const common = { id, name: props.name, 'aria-describedby': props.hint ? `${id}-hint` : undefined };
@@ -193,6 +207,8 @@ export function Field(props: {
           {...common}
           // Preact's types allow no variable here.
           type={(props.type ?? 'text') as 'text'}
+          {...(props.type === 'number' && { min: 0 })}
+          list={props.suggestions && `${id}-list`}
           {...(props.type === 'amount' && ({ type: 'number', min: 0.001, step: 'any' } as object))}
           defaultValue={props.value ?? ''}
           required={props.required ?? false}
@@ -200,6 +216,13 @@ export function Field(props: {
           autocomplete={props.autocomplete ?? 'off'}
           spellcheck={false}
         />
+      )}
+      {props.suggestions && (
+        <datalist id={`${id}-list`}>
+          {props.suggestions.map((value) => (
+            <option value={value} />
+          ))}
+        </datalist>
       )}
       {props.hint && <small id={`${id}-hint`}>{props.hint}</small>}
     </div>

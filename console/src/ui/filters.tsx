@@ -23,7 +23,7 @@ export function Search({ label }: { label: string }) {
       aria-label={label}
       placeholder={`${label} ( / )`}
       value={place.value.query.get('q') ?? ''}
-      onInput={(event) => setQuery('q', event.currentTarget.value)}
+      onInput={(event) => setFilter('q', event.currentTarget.value)}
     />
   );
 }
@@ -34,7 +34,7 @@ export function Choice(props: { label: string; name: string; options: readonly s
     <select
       aria-label={props.label}
       value={value}
-      onChange={(event) => setQuery(props.name, event.currentTarget.value)}
+      onChange={(event) => setFilter(props.name, event.currentTarget.value)}
     >
       <option value="">{props.all}</option>
       {props.options.map((option) => (
@@ -46,8 +46,16 @@ export function Choice(props: { label: string; name: string; options: readonly s
   );
 }
 
+/** Changes a filter, and returns to the first page. */
+function setFilter(name: string, value: string): void {
+  setQuery('after', '');
+  setQuery(name, value);
+}
+
 /** Returns whether one of the texts contains the text of the search field. */
 export function matchesSearch(...texts: (string | null | undefined)[]): boolean {
-  const wanted = (place.value.query.get('q') ?? '').toLowerCase();
-  return !wanted || texts.some((text) => text?.toLowerCase().includes(wanted));
+  // Pages show `agent.went_away` as "agent went away".
+  const fold = (text: string) => text.toLowerCase().replace(/[._]/g, ' ');
+  const wanted = fold(place.value.query.get('q') ?? '').trim();
+  return !wanted || texts.some((text) => text && fold(text).includes(wanted));
 }

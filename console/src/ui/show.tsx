@@ -23,6 +23,9 @@ const TONES: Record<string, string> = {
   terminating: 'busy',
   draining: 'busy',
   sent: 'busy',
+  halted: 'bad',
+  cancelled: 'ended',
+  skipped: 'ended',
   acknowledged: 'busy',
   learner: 'busy',
   candidate: 'busy',
@@ -43,8 +46,8 @@ const TONES: Record<string, string> = {
   unhealthy: 'bad',
 };
 
-export function State({ value }: { value: string }) {
-  return <span class={`state ${toneOf(value)}`}>{capitalised(value)}</span>;
+export function State({ value, tone = toneOf(value) }: { value: string; tone?: string }) {
+  return <span class={`state ${tone}`}>{capitalised(value)}</span>;
 }
 
 export function toneOf(state: string): string {
@@ -121,7 +124,8 @@ export function Usage(props: {
 }) {
   const format = props.format ?? String;
   const share = props.total ? Math.min(1, props.used / props.total) : 0;
-  const text = props.text ?? (props.total ? amounts(format(props.used), format(props.total)) : format(props.used));
+  const used = format(props.used);
+  const text = props.text ?? (props.total === null ? used : amounts(used, format(props.total)));
   return (
     <span class="usage" title={`${props.label}: ${text}`}>
       <span class="text">{text}</span>
@@ -137,6 +141,21 @@ export function Usage(props: {
         </svg>
       )}
     </span>
+  );
+}
+
+/** A bar with one part for each count. */
+export function Stack({ parts }: { parts: readonly { tone: string; count: number }[] }) {
+  const total = parts.reduce((sum, part) => sum + part.count, 0);
+  let x = 0;
+  return (
+    <svg class="stack" viewBox="0 0 100 8" preserveAspectRatio="none" aria-hidden="true">
+      {parts.map(({ tone, count }) => {
+        const width = (100 * count) / total;
+        x += width;
+        return <rect class={tone} x={x - width} width={Math.max(0, width - 0.3)} height="8" />;
+      })}
+    </svg>
   );
 }
 

@@ -49,12 +49,17 @@ export function Table<T>(props: {
   /** A remark, which is shown in the whole width of the row, in place of the second lines. */
   note?: (record: T) => Text;
   order?: Order;
+  /** The records are one page of a longer list. They keep their order, because sorting would seem to cover all. */
+  isPart?: boolean;
   empty: ComponentChildren;
 }) {
   const { columns, records, keyOf } = props;
   const body = useRef<HTMLTableSectionElement>(null);
   const [order, setOrder] = useState<Order>(props.order ?? { column: 0, descending: false });
-  const sorted = useMemo(() => sort(records, columns[order.column], order.descending, keyOf), [records, order]);
+  const sorted = useMemo(
+    () => (props.isPart ? records : sort(records, columns[order.column], order.descending, keyOf)),
+    [records, order, props.isPart],
+  );
   const styles = useMemo(() => columns.map((column) => styleOf(column, records)), [records]);
   const [first, count] = useVisibleRows(body, sorted.length);
   if (records.length === 0) return <div class="empty">{props.empty}</div>;
@@ -72,8 +77,13 @@ export function Table<T>(props: {
       <thead>
         <tr aria-rowindex={1}>
           {columns.map((column, n) => (
-            <th scope="col" class={column.class} style={styles[n]} aria-sort={ariaSort(order, n)}>
-              {column.by || column.text ? (
+            <th
+              scope="col"
+              class={column.class}
+              style={styles[n]}
+              aria-sort={props.isPart ? undefined : ariaSort(order, n)}
+            >
+              {!props.isPart && (column.by || column.text) ? (
                 <button type="button" onClick={() => change(n)}>
                   {column.title}
                 </button>

@@ -1,10 +1,12 @@
 // API tokens: list, create and revoke.
-import { useEffect, useState } from 'preact/hooks';
-import { send } from '../api/client';
+import { useState } from 'preact/hooks';
+import { send, withQuery } from '../api/client';
 import type { ApiToken } from '../api/types';
-import { need, tokens } from '../state/live';
-import { ask, attempt, Dialog, Field, Form } from './dialog';
-import { Ago, Copy, Panel } from './show';
+import { isOperator, user as self } from '../state/login';
+import { ActionButton } from './action_button';
+import { ask, Dialog, Field, Form } from './dialog';
+import { PageLinks, usePage } from './paging';
+import { Ago, Copy, fullTime, Panel } from './show';
 import { type Column, Table } from './table';
 
 const COLUMNS: Column<ApiToken>[] = [
@@ -29,8 +31,7 @@ const COLUMNS: Column<ApiToken>[] = [
 /** Shows the tokens of a user, or all tokens that the caller may see. */
 export function Tokens({ user }: { user?: string }) {
   const [creating, setCreating] = useState(false);
-  useEffect(() => need('token'), []);
-  const shown = tokens.all.value.filter((token) => !user || token.user === user);
+  const page = usePage<ApiToken>(withQuery('/tokens', { user }), 'tokens', { parameter: 'tokensAfter' });
   const add = (
     <button type="button" onClick={() => setCreating(true)}>
       Create token
@@ -40,28 +41,41 @@ export function Tokens({ user }: { user?: string }) {
     <Panel title="API tokens" link={add}>
       <Table
         label="API tokens"
-        records={shown}
+        records={page.records}
+        isPart={page.isPart}
         columns={COLUMNS}
         keyOf={(token) => token.id}
         order={{ column: 2, descending: true }}
-        empty={tokens.complete.value ? 'No tokens' : 'Loading'}
+        empty={page.empty('No tokens')}
       />
+      <PageLinks page={page} label="tokens" />
       {creating && <CreateToken user={user} onClose={() => setCreating(false)} />}
     </Panel>
   );
 }
 
 function CreateToken({ user, onClose }: { user: string | undefined; onClose: () => void }) {
-  const [secret, setSecret] = useState('');
-  const submit = async ({ description, expiresIn, owner }: Record<string, string>) => {
-    const body = { description, ...(expiresIn && { expiresIn }), ...(owner && { user: owner }) };
-    setSecret((await send<ApiToken>('POST', '/tokens', body)).token ?? '');
+  const [created, setCreated] = useState<{ token: ApiToken; isPermanent: boolean }>();
+  const submit = async ({ description, expiresIn, owner, permanent }: Record<string, string>) => {
+    const isPermanent = Boolean(permanent);
+    const body = {
+      description,
+      permanent: isPermanent,
+      ...(expiresIn && { expiresIn }),
+      ...(owner && { user: owner }),
+    };
+    setCreated({ token: await send<ApiToken>('POST', '/tokens', body), isPermanent });
   };
-  if (secret) {
+  if (created) {
+    const { token, expiresAt } = created.token;
     return (
       <Dialog title="Your new token" onClose={onClose}>
-        <p>This token is shown only once. Treat it like a password.</p>
-        <Copy text={secret} label="Copy token" />
+        <p>
+          This token is shown only once. Treat it like a password.{' '}
+          {expiresAt ? `It expires at ${fullTime(expiresAt)}.` : 'It has no expiry.'}{' '}
+          {!created.isPermanent && 'It ends earlier if your login does.'}
+        </p>
+        <Copy text={token ?? ''} label="Copy token" />
         <footer>
           <button type="button" class="primary" onClick={onClose}>
             Done
@@ -70,11 +84,25 @@ function CreateToken({ user, onClose }: { user: string | undefined; onClose: () 
       </Dialog>
     );
   }
+  const mayOutliveLogin = isOperator.value && !self.value?.provider;
   return (
     <Dialog title="Create an API token" onClose={onClose}>
       <Form action="Create token" submit={submit} onCancel={onClose}>
         <Field label="Description" name="description" required hint="Where you will use it" />
-        <Field label="Expires after" name="expiresIn" placeholder="never" hint="Such as 24h or 30d" />
+        <Field
+          label="Expires after"
+          name="expiresIn"
+          placeholder={mayOutliveLogin ? 'never' : 'your login'}
+          hint="Such as 24h or 30d"
+        />
+        {mayOutliveLogin ? (
+          <label class="check">
+            <input type="checkbox" name="permanent" defaultChecked />
+            Keep it when my login ends
+          </label>
+        ) : (
+          <p>It ends with your login at the latest. An admin can create a token that lasts, for a local user.</p>
+        )}
         {!user && <Field label="User" name="owner" placeholder="yourself" />}
       </Form>
     </Dialog>
@@ -85,13 +113,12 @@ function RevokeButton({ token }: { token: ApiToken }) {
   const name = token.description || token.id;
   const revoke = async () => {
     const text = `Programs that use the token “${name}” of ${ownerOf(token)} lose their access at once.`;
-    if (await ask('Revoke this token?', text, 'Revoke token'))
-      await attempt(() => send('DELETE', `/tokens/${token.id}`));
+    if (await ask('Revoke this token?', text, 'Revoke token')) await send('DELETE', `/tokens/${token.id}`);
   };
   return (
-    <button type="button" onClick={revoke} aria-label={`Revoke ${name}`}>
+    <ActionButton onClick={revoke} aria-label={`Revoke ${name}`}>
       Revoke
-    </button>
+    </ActionButton>
   );
 }
 

@@ -11,6 +11,10 @@ const axe = readFileSync(require.resolve('axe-core/axe.min.js'), 'utf8');
 
 /** Time for one step. Far above the time on a busy machine, so only a failing test reaches it. */
 const STEP_TIMEOUT_MS = 60_000;
+/** Requests at the same time. */
+const PARALLEL = 64;
+/** Pause before a check is repeated. */
+const RETRY_MS = 100;
 /** Time for the whole test. */
 const TEST_TIMEOUT_MS = 240_000;
 /** Errors that Chromium reports by itself after a request failed, for example while a node is down. */
@@ -26,6 +30,7 @@ export const PAGES = [
   'Templates',
   'Agents',
   'Commands',
+  'Rollouts',
   'Leases',
   'Events',
   'Users',
@@ -56,6 +61,28 @@ export async function must(method, address, body, token) {
   return answer.body;
 }
 
+/** Calls `action` with each number below `count`. */
+export async function inParallel(count, action) {
+  let next = 0;
+  const worker = async () => {
+    while (next < count) await action(next++);
+  };
+  await Promise.all(Array.from({ length: PARALLEL }, worker));
+}
+
+/** Repeats a check until it passes, and returns its result. */
+export async function eventually(check) {
+  const deadline = Date.now() + STEP_TIMEOUT_MS;
+  for (;;) {
+    try {
+      return await check();
+    } catch (error) {
+      if (Date.now() > deadline) throw error;
+      await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+    }
+  }
+}
+
 /** Runs a test with a new browser. Stores a screenshot if it fails. Pages may use the nodes and `otherHosts`. */
 export async function test(name, steps, otherHosts = []) {
   const timeout = setTimeout(() => {
@@ -77,6 +104,8 @@ export async function test(name, steps, otherHosts = []) {
     viewport: { width: 1280, height: 800 },
     // axe would measure colours during a transition.
     reducedMotion: 'reduce',
+    // For the certificate of `proxy.mjs`.
+    ignoreHTTPSErrors: true,
   });
   context.setDefaultTimeout(STEP_TIMEOUT_MS);
   const problems = [];

@@ -1,13 +1,11 @@
 // 1,000 agents and 10,000 sessions: the list appears at once, and only the visible rows are rendered.
 import assert from 'node:assert/strict';
-import { dev, heading, home, must, test } from './browser.mjs';
+import { dev, heading, home, inParallel, must, test } from './browser.mjs';
 
 const AGENTS = 1_000;
 /** Users have at most 500 sessions that wait for an agent. */
 const USERS = 20;
 const SESSIONS = 10_000;
-/** Requests at the same time. */
-const PARALLEL = 64;
 /** Rows that fit on the screen, with a margin for scrolling. */
 const MAX_ROWS = 60;
 
@@ -67,11 +65,3 @@ await test('many', async (page) => {
   await page.getByText('1,001 agents').waitFor();
   assert((await rows.count()) <= MAX_ROWS);
 });
-
-async function inParallel(count, action) {
-  let next = 0;
-  const worker = async () => {
-    while (next < count) await action(next++);
-  };
-  await Promise.all(Array.from({ length: PARALLEL }, worker));
-}
