@@ -1,7 +1,7 @@
 // Sessions and templates, which many pages need, and the event stream.
 //
-// The stream tells all queries that the cluster has changed. Its events of sessions also change the list at once, which is too long to be
-// read for each change. They lack what a node derives from other records, so the list is still read again, at a slower pace.
+// The stream tells all queries that the cluster has changed. The list of sessions is too long to be read for each change, so it also
+// applies their events. Those lack what a node derives from other records, so the list is still read again, at a slower pace.
 import { computed, effect } from '@preact/signals';
 import {
   ApiProblem,

@@ -305,18 +305,13 @@ pub(super) async fn token(
     State(api): State<Api>,
     request: Request<Body>,
 ) -> Result<Response> {
-    let (secret, hash) = match request.headers().get(TOKEN_HASH_HEADER) {
-        Some(given) => {
-            let invalid = || ApiError::field("X-Regent-Token-Hash", "must have 64 hexadecimal digits");
-            (
-                None,
-                ids::parse_secret_hash(given.as_bytes()).ok_or_else(invalid)?,
-            )
-        }
-        None => {
-            let (secret, hash) = ids::secret();
-            (Some(secret), hash)
-        }
+    let (secret, hash) = if let Some(given) = request.headers().get(TOKEN_HASH_HEADER) {
+        let invalid = || ApiError::field("X-Regent-Token-Hash", "must have 64 hexadecimal digits");
+        let hash = ids::parse_secret_hash(given.as_bytes()).ok_or_else(invalid)?;
+        (None, hash)
+    } else {
+        let (secret, hash) = ids::secret();
+        (Some(secret), hash)
     };
     let operation = CreateToken {
         id: ids::token_id(),

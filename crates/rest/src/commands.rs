@@ -129,7 +129,7 @@ fn in_order<'a>(
     }
 }
 
-/// Ignores what can change by itself, such as a full queue.
+/// Ignores temporary obstacles, such as a full queue.
 fn is_retryable(state: &State, command: &record::Command) -> bool {
     command.state.is_final()
         && command.state.status() != CommandStatus::Completed

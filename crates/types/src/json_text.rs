@@ -102,7 +102,7 @@ pub fn members(object: &str) -> impl Iterator<Item = (String, Range<usize>)> {
     })
 }
 
-/// Returns the text of each element of an array. Ends at the first thing that is none.
+/// Returns the text of each element of an array. Stops at invalid JSON.
 pub fn elements(array: &str) -> impl Iterator<Item = &str> {
     let mut position = 0;
     let mut separator = '[';

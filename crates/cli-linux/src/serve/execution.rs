@@ -111,7 +111,7 @@ impl Executor {
         // Without a report of the watchdog, the action may have been killed because of the lease.
         let has_lost_lease = ending.is_err() && boot_ms() >= holder.valid_until();
         let was_stopped = match ending {
-            // A request to stop can arrive after the action has ended by itself.
+            // A request to stop can arrive after the action has ended.
             Ok(Ending::Exited(_)) => supervisor.has_signalled(),
             _ => holder.was_signalled(),
         };

@@ -1,4 +1,4 @@
-//! Operations that take effect only if their subject is as the caller has seen it. A dialog then does what its text has said.
+//! Operations that take effect only if their record is unchanged since the caller has read it.
 
 use regent_types::{AgentId, LeaseName, Revision, TemplateName, UserName};
 use serde::{Deserialize, Serialize};
