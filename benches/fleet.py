@@ -235,8 +235,8 @@ def main() -> None:
     parser.add_argument(
         "--ttl",
         type=float,
-        default=30,
-        help="seconds of the leases of simulated agents; real ones have 5 [default: 30]",
+        default=5,
+        help="seconds of the leases of simulated agents [default: 5, as for real ones]",
     )
     parser.add_argument(
         "--machines", type=int, default=minions_that_fit(), help="0 skips Salt [default: as many as fit into memory]"

@@ -16,7 +16,7 @@ export const MAX_PAGE = 1_000;
 /** Errors of a node without contact to the cluster. The request was not executed. */
 const NOT_EXECUTED = ['no_leader', 'no_quorum', 'not_serving'];
 const OUTCOME_UNKNOWN = 'The change may or may not have happened. Check the result before you try again.';
-const CHANGED = 'Nothing was done, because it has changed since this page has shown it. Look at it again.';
+const CHANGED = 'Nothing was done, because it has changed since this page has shown it. Look at it, and start again.';
 
 /** API token of this tab. */
 export const token = signal<string | null>(null);

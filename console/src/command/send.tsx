@@ -1,6 +1,6 @@
 // Dialogs that send a command to one agent, or start a rollout.
 import { useState } from 'preact/hooks';
-import { read, send, withQuery } from '../api/client';
+import { parse, read, request, send, withQuery } from '../api/client';
 import { withPayload } from '../api/json_text';
 import type { Agent, Command, Rollout } from '../api/types';
 import { useHold } from '../leave';
@@ -29,9 +29,12 @@ export function StartRollout({ onClose }: { onClose: () => void }) {
   const agents = useQuery<{ agents: Agent[] }>('/agents').data?.agents ?? [];
   const submit = async (values: Record<string, string>) => {
     const { name, action, payload = '', timeout, maxParallel, maxFailures } = values;
-    const pairs = (values.labels ?? '').split(',').map((pair) => pair.trim());
+    const pairs = (values.labels ?? '')
+      .split(',')
+      .filter((pair) => pair.trim())
+      .map(labelOf);
     const fields = {
-      labels: Object.fromEntries(pairs.map(labelOf)),
+      labels: Object.fromEntries(pairs),
       action,
       ...(name && { name }),
       ...(timeout && { timeout }),
@@ -39,13 +42,15 @@ export function StartRollout({ onClose }: { onClose: () => void }) {
       ...(maxFailures && { maxFailures: Number(maxFailures) }),
     };
     const body = withPayload(fields, payload);
-    const selection = pairs.reduce((path, label) => withQuery(path, { label }), '/agents?limit=1');
+    const selection = pairs.reduce((path, pair) => withQuery(path, { label: pair.join('=') }), '/agents?limit=1');
     const { total } = await read<{ total: number }>(selection);
-    if (total === 0) throw new Error('No agent to which you may send has all these labels.');
+    if (total === 0) throw new Error('No agent to which you may send has all these labels. Put commas between them.');
     const pace = maxParallel ? `${maxParallel} at a time` : 'all at the same time';
     const text = `Each agent with these labels runs ${action}, ${pace}. Now they match ${plural(total, 'agent')}.`;
     if (await ask('Start this rollout?', text, 'Start')) {
-      go(to(['rollouts', (await send<Rollout>('POST', '/rollouts', body)).name]));
+      const response = await request('/rollouts', { method: 'POST', body });
+      if (response.status === 200) throw new Error(`Nothing was started: rollout ${name} exists. Choose another name.`);
+      go(to(['rollouts', (await parse<Rollout>(response)).name]));
     }
   };
   const labels = agents.flatMap((agent) => Object.entries(agent.labels).map((pair) => pair.join('=')));
@@ -77,7 +82,7 @@ export function StartRollout({ onClose }: { onClose: () => void }) {
 }
 
 function labelOf(pair: string): [string, string] {
-  const [, key, value] = /^([^=]+)=(.*)$/.exec(pair) ?? [];
+  const [, key, value] = /^([^=]+?)\s*=\s*(.*)$/.exec(pair.trim()) ?? [];
   if (key === undefined || value === undefined)
     throw new Error('Write each label as KEY=VALUE, with commas between them.');
   return [key, value];
@@ -98,7 +103,7 @@ function ActionFields({ agents }: { agents: readonly Agent[] }) {
           name="payload"
           rows={4}
           spellcheck={false}
-          placeholder="null"
+          placeholder="none"
           onInput={(event) => setHasPayload(event.currentTarget.value !== '')}
         />
       </label>

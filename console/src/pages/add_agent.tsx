@@ -1,6 +1,6 @@
 // Dialogs that create a join token for a new agent, and show the command that uses it.
 import { useState } from 'preact/hooks';
-import { send } from '../api/client';
+import { read, send } from '../api/client';
 import type { ApiToken } from '../api/types';
 import { cluster } from '../state/cluster';
 import { Dialog, Field, Form } from '../ui/dialog';
@@ -14,6 +14,7 @@ interface Created {
   /** Content of the file `join`, unless the command has the token. */
   token?: string;
   command: string;
+  hasActions?: boolean;
 }
 
 export function AddAgent({ onClose }: { onClose: () => void }) {
@@ -23,6 +24,7 @@ export function AddAgent({ onClose }: { onClose: () => void }) {
   const hasMachines = cluster.value?.members.some((member) => member.name);
   const runtimes = hasMachines ? ['process', 'docker'] : ['docker', 'process', 'kubernetes'];
   const submit = async ({ id = '', kind = '' }: Record<string, string>) => {
+    if (id) await requireNew(id);
     if (hasMachines && kind !== ACTIONS) return setCreated(await forMachine(id, kind));
     if (!id) throw new Error('This agent needs an id.');
     setCreated(await forAgent(id, kind));
@@ -47,6 +49,13 @@ export function AddAgent({ onClose }: { onClose: () => void }) {
   );
 }
 
+/** The token of a second agent with the id would end that of the first. */
+async function requireNew(id: string): Promise<void> {
+  if (!/^[\w.-]+$/.test(id)) throw new Error('An id has letters, digits, dots, hyphens and underscores.');
+  const { total } = await read<{ total: number }>(`/agents?ids=${id}`);
+  if (total > 0) throw new Error(`Agent ${id} exists. Choose another id, or create a token on its page.`);
+}
+
 function createToken(id: string): Promise<ApiToken> {
   return send('POST', '/tokens', { join: `agent:${id || '*'}`, description: `agent ${id}`.trim(), expiresIn: '1h' });
 }
@@ -65,16 +74,22 @@ async function forAgent(id: string, kind: string): Promise<Created> {
   const start = kind === ACTIONS ? `serve ${id} --actions actions` : `run --agent-id ${id} --runtime ${kind}`;
   return {
     title: `Add agent ${id}`,
+    hasActions: kind === ACTIONS,
     token: machineToken ?? token ?? '',
     command: `regent agent ${start}${address} --join-token-file join --data data`,
   };
 }
 
-function Steps({ created: { title, token, command }, onClose }: { created: Created; onClose: () => void }) {
+function Steps({ created: { title, token, command, hasActions }, onClose }: { created: Created; onClose: () => void }) {
   return (
     <Dialog title={title} onClose={onClose}>
       <ol>
         <li>Install Regent on the machine.</li>
+        {hasActions && (
+          <li>
+            Create the folder <code>actions</code>, with an executable file for each action.
+          </li>
+        )}
         {token && (
           <li>
             <p>

@@ -1,5 +1,5 @@
 // One command: its progress, payload, result and earlier runs.
-import type { Command } from '../api/types';
+import type { Agent, Command } from '../api/types';
 import { AgentLink, CommandButton, isInFlight, JsonPanel } from '../command/parts';
 import { useQuery } from '../state/query';
 import { Ago, Facts, Heading, Panel, State, Usage } from '../ui/show';
@@ -26,6 +26,7 @@ export function CommandPage({ name }: { name: string }) {
           Its agent was asked to stop it ({stopRequested.cause}), and has not answered yet. It can still complete.
         </p>
       )}
+      {status === 'pending' && <Obstacle command={command} />}
       {command.error && (
         <Panel title={isInFlight(command) ? 'Error of the last attempt' : 'Error'}>
           <pre class="output" tabIndex={0}>
@@ -84,4 +85,15 @@ export function CommandPage({ name }: { name: string }) {
       )}
     </>
   );
+}
+
+/** Says why a command waits, if the user may read its agent. */
+function Obstacle({ command: { agentId, sender } }: { command: Command }) {
+  const agent = useQuery<Agent>(`/agents/${agentId}`).data;
+  const waits = (reason: string) => <p class="attention warning">It waits, because {reason}.</p>;
+  if (agent?.status === 'offline') return waits('its agent is offline');
+  // The actions of sessions wait for neither of the following.
+  if (!agent || !sender) return null;
+  if (agent.scheduling !== 'eligible') return waits(`its agent is ${agent.scheduling}`);
+  return agent.queue?.running ? waits('its agent runs an earlier command') : null;
 }

@@ -53,7 +53,7 @@ export function RolloutPage({ name }: { name: string }) {
             </li>
           ))}
         </ul>
-        {page.records.length === 0 && <p class="empty">{page.empty(`No agent is ${status}.`)}</p>}
+        {page.records.length === 0 && <p class="empty">{page.empty('No agent has this status.')}</p>}
         <ul class="grid" aria-label="Agents">
           {page.records.map((agent) => (
             <Tile key={agent.agentId} agent={agent} />

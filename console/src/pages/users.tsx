@@ -130,7 +130,7 @@ async function remove({ username }: User): Promise<void> {
   const warning = remaining.length
     ? ` Tokens that this user has created for others can remain: ${remaining.slice(0, NAMED_TOKENS).join(', ')}${further}.`
     : '';
-  const text = `User ${username} is deleted, with all own tokens. ${plural(sessions.body.total, 'session')} will be ended. Homes are kept for 30 days.${warning}`;
+  const text = `User ${username} is deleted, with all own tokens. ${plural(sessions.body.total, 'session')} will be ended, and open rollouts cancelled. Homes are kept for 30 days.${warning}`;
   if (await ask('Delete this user?', text, 'Delete user')) {
     await send('DELETE', `/users/${encodeURIComponent(username)}?unchangedSince=${sessions.revision}`);
   }
@@ -206,7 +206,10 @@ function QuotaFields({ own = {} }: { own?: Quota | undefined }) {
   return (
     <fieldset>
       <legend>Quota for all sessions together</legend>
-      <small>An empty field has the default quota. That applies only to the role “user”.</small>
+      <small>
+        An empty field has the default quota. That applies only to the role “user”. Write sizes with a unit, such as
+        8Gi.
+      </small>
       <div class="columns">
         {LIMITS.map(({ name, label, type }) => (
           <Field

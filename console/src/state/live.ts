@@ -19,7 +19,7 @@ import {
 import { serverEvents } from '../api/lines';
 import type { Event, Session, Template } from '../api/types';
 import { Collection } from './collection';
-import { untilReconnect } from './contact';
+import { reconnect, untilReconnect } from './contact';
 import { user } from './login';
 import { keepCurrent } from './query';
 
@@ -41,6 +41,8 @@ export const templates = new Collection<Template>((template) => template.name);
 
 /** Follows the cluster while a user is logged in. */
 export function start(): void {
+  // A browser has six connections to a node for all its tabs, so hidden ones end their streams.
+  document.addEventListener('visibilitychange', reconnect);
   const login = computed(() => user.value?.id);
   effect(() => {
     login.value;
@@ -75,6 +77,10 @@ async function follow(stop: AbortSignal): Promise<void> {
   readTemplates();
 
   while (!stop.aborted) {
+    if (document.hidden) {
+      await pause(RETRY_MS, AbortSignal.any([stop, untilReconnect()]));
+      continue;
+    }
     try {
       const call = { headers: { 'last-event-id': position }, signal: AbortSignal.any([stop, untilReconnect()]) };
       const response = await request(stale('/events?kinds=session,template'), call);

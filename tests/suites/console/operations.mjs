@@ -193,10 +193,13 @@ await test('operations', async (page) => {
   await visit(page, 'Agents');
   await button('Add agent').click();
   await dialog.getByLabel('It runs').selectOption('actions');
+  await fill({ 'Agent id': 'web-01' });
+  await confirm('Create token');
+  await dialog.getByText('Agent web-01 exists').waitFor();
   await fill({ 'Agent id': 'own' });
   await confirm('Create token');
   await dialog.getByRole('button', { name: /^Copy command/ }).waitFor();
-  const [, joinToken, command] = await dialog.locator('code').allInnerTexts();
+  const [joinToken, command] = await dialog.locator('.copy code').allInnerTexts();
   writeFileSync(path.join(folder, 'join'), joinToken, { mode: 0o600 });
   start(command.split(' ').slice(1));
   await confirm('Done');
@@ -218,6 +221,20 @@ await test('operations', async (page) => {
   await visit(page, 'Overview');
   await page.getByRole('region', { name: 'Needs attention' }).getByText('Loading').waitFor({ state: 'detached' });
   assert.equal(await page.getByText('command failed').count(), 0);
+
+  // A hidden tab frees the connection of its stream, and catches up when it is shown.
+  const setHidden = (value) =>
+    page.evaluate((value) => {
+      Object.defineProperty(document, 'hidden', { value, configurable: true });
+      document.dispatchEvent(new Event('visibilitychange'));
+    }, value);
+  await visit(page, 'Sessions');
+  const streamEnds = page.waitForEvent('requestfailed', (request) => request.url().includes('/events?'));
+  await setHidden(true);
+  await streamEnds;
+  await must('POST', '/sessions', { ...WAITING, name: 'meanwhile' });
+  await setHidden(false);
+  await page.getByRole('link', { name: 'meanwhile' }).waitFor();
 
   await button('Log out').click();
   await heading(page, 'Log in to Regent').waitFor();

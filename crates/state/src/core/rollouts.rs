@@ -81,6 +81,15 @@ impl State {
     }
 }
 
+impl Rollout {
+    /// Returns false if the user who has started it was deleted.
+    fn has_sender(&self, state: &State) -> bool {
+        state
+            .user(&self.sender)
+            .is_some_and(|user| user.id == self.sender_id)
+    }
+}
+
 /// Applies the changes that a rule has made to commands and agents, and gives free places to the next agents.
 pub(crate) fn after_rule(txn: &mut Txn<'_>) {
     if txn.state().rollouts().is_empty() {
@@ -207,10 +216,7 @@ pub(crate) fn next_step(state: &State, name: &RolloutName, now: Timestamp) -> Op
         };
         return Some(Step::Halt(reason));
     }
-    if state
-        .user(&rollout.sender)
-        .is_none_or(|user| user.id != rollout.sender_id)
-    {
+    if !rollout.has_sender(state) {
         return Some(Step::Cancel(format!("user {} was deleted", rollout.sender)));
     }
     if rollout.plan.max_parallel.is_some_and(|max| counts.running >= max) {

@@ -299,6 +299,7 @@ fn deleted_agent_is_skipped_and_a_deleted_sender_cancels() {
     play(&mut world, "delete-user ci\nuser ci\ntimers");
     report(&mut world, "complete", "a");
     assert_eq!(shown(&world, "v1"), "cancelled: a=completed b=skipped c=waiting");
+    play(&mut world, "retry-rollout v1 -> its sender was deleted");
 }
 
 #[test]

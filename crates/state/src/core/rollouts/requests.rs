@@ -230,6 +230,12 @@ pub(crate) fn retry(txn: &mut Txn<'_>, name: &RolloutName) -> Applied {
             "retried yet: wait until its commands have stopped",
         ));
     }
+    if !rollout.has_sender(txn.state()) {
+        return Err(refusal(
+            &rollout,
+            "retried: its sender was deleted; start a new one",
+        ));
+    }
     if rollout.state.ended_at().is_some() {
         let bytes = rollout.plan.payload.len();
         commands::requests::check_sender_limits(txn, rollout.sender_id, &rollout.sender, bytes)?;
