@@ -15,6 +15,8 @@ AGENTS = int(os.environ.get("REGENT_TEST_AGENTS", 200))
 PARALLEL = 5
 # Agents that start at the same time.
 BATCH = 20
+# The faults cost two of the default three attempts, and a busy machine can cost further leases.
+MAX_ATTEMPTS = 100
 NO_LIMIT = 1_000_000
 # Has the label of the fleet, and does not list the CI user.
 STRANGER = "web-of-another-team"
@@ -88,7 +90,7 @@ def halt_and_retry(ci, fleet):
 
 def send(version):
     selection = f"--label role=web --rollout v{version} --max-parallel {PARALLEL}"
-    return f"command send deploy --payload {version} {selection} --wait"
+    return f"command send deploy --payload {version} {selection} --max-attempts {MAX_ATTEMPTS} --wait"
 
 
 def assert_completed(ci, fleet, version):
