@@ -3,8 +3,8 @@
 mod availability;
 mod commands;
 mod exclusive;
-#[cfg(feature = "testing")]
 mod rollouts;
+#[cfg(feature = "testing")]
 mod stalled_leader;
 
 use std::fmt;
