@@ -24,6 +24,7 @@ pub use crate::core::agents::connections::{AgentConnected, Resign};
 pub use crate::core::agents::copies::RefuseCopy;
 pub use crate::core::agents::reports::{AgentDescribed, AgentFolders};
 pub use crate::core::cluster::browser_access::FinishOrder;
+pub use crate::core::cluster::change_user::ChangeUser;
 pub use crate::core::cluster::quotas::ChangeQuota;
 pub use crate::core::cluster::{AuditedRequest, InitCluster};
 pub use crate::core::commands::delivery::{CommandProgressed, CommandReport, OutcomeDetails};
@@ -37,7 +38,6 @@ pub use crate::core::providers::{SignIn, SignOut, VerifiedAccount};
 pub use crate::core::rollouts::requests::StartRollout;
 pub use crate::core::tokens::CreateToken;
 pub use crate::core::users::CreateUser;
-pub use crate::core::users::change::ChangeUser;
 use crate::core::{agents, cluster, commands, leases, logins, members, providers, rollouts, tokens, users};
 use crate::disk::Disk;
 use crate::level::LATEST_LEVEL;
@@ -745,7 +745,7 @@ impl Operation {
             Self::AgentFolders(op) => agents::reports::folders(txn, op),
             Self::ChangeQuota(op) => cluster::quotas::apply(txn, op),
             Self::IfUnchanged(op) => unchanged::execute(txn, op),
-            Self::ChangeUser(op) => users::change::apply(txn, op),
+            Self::ChangeUser(op) => cluster::change_user::apply(txn, op),
             Self::FreeDisk(op) => homes::discarded::free_disk(txn, op),
             Self::Prune => prune::prune(txn),
             Self::Campaign(op) => leases::queue::campaign(txn, op),

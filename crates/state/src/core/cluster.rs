@@ -19,6 +19,7 @@ use crate::txn::Txn;
 
 pub(crate) mod browser_access;
 pub(crate) mod budget;
+pub(crate) mod change_user;
 pub(crate) mod keys;
 pub(crate) mod quotas;
 pub(crate) mod record;

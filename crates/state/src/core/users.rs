@@ -17,7 +17,6 @@ use crate::store::tables::EventKind;
 use crate::txn::Txn;
 
 mod audience;
-pub(crate) mod change;
 pub(crate) mod record;
 
 /// Arguments of [`Operation::CreateUser`](crate::Operation::CreateUser).
@@ -100,7 +99,8 @@ pub(crate) fn set_password(txn: &mut Txn<'_>, name: &UserName, hash: &str, revok
         .into())
 }
 
-fn check_has_password(user: &User) -> Result<(), Rejection> {
+/// Rejects the user of an identity provider.
+pub(crate) fn check_has_password(user: &User) -> Result<(), Rejection> {
     let Some(account) = &user.account else {
         return Ok(());
     };

@@ -3,11 +3,11 @@
 use regent_types::{Revision, UserName};
 use serde::{Deserialize, Serialize};
 
-use super::{check_has_password, find, set_password, set_role};
-use crate::core::cluster::quotas::{self, ChangeQuota};
+use super::quotas::{self, ChangeQuota};
+use crate::core::users::{check_has_password, set_password, set_role};
 use crate::outcome::{Applied, check_unchanged};
 use crate::policy::Permission;
-use crate::record::Role;
+use crate::record::{Role, User};
 use crate::txn::Txn;
 
 /// Arguments of [`Operation::ChangeUser`](crate::Operation::ChangeUser). `None` keeps a field.
@@ -25,7 +25,7 @@ pub struct ChangeUser {
 
 pub(crate) fn apply(txn: &mut Txn<'_>, op: &ChangeUser) -> Applied {
     txn.authorize(Permission::SetRoleOrGroups)?;
-    let user = find(txn, &op.name)?;
+    let user = txn.state().require::<User>(&op.name)?.clone();
     check_unchanged(user.changed, op.unchanged_since)?;
     if op.password_hash.is_some() {
         check_has_password(&user)?;
@@ -46,5 +46,5 @@ pub(crate) fn apply(txn: &mut Txn<'_>, op: &ChangeUser) -> Applied {
         let revoke_tokens = false;
         set_password(txn, &op.name, hash, revoke_tokens)?;
     }
-    Ok(std::sync::Arc::new(find(txn, &op.name)?).into())
+    Ok(txn.state().require::<User>(&op.name)?.clone().into())
 }
