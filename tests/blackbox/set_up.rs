@@ -31,10 +31,13 @@ async fn cloned_machine_joins_with_a_new_store() {
         !status["homeStores"][0].is_null()
     };
     until("the record of the store", || is_recorded().then_some(())).await;
+    // `cp` fails if a running node renames a file meanwhile.
+    machines.cluster.end("m0");
     let mut copy = Command::new("cp");
     stdout_of(&run(copy
         .args(["-a", "m0", "m1"])
         .current_dir(machines.cluster.file(""))));
+    machines.start(0);
     stdout_of(&run(&mut machines.command("leave --force --dir m1")));
 
     let token = machines.as_root(0, "cluster add");

@@ -42,10 +42,13 @@ async fn stop_that_finds_nothing_is_no_proof() {
 async fn folder_is_replaced(fleet: &Fleet) {
     let pair = fleet.pair("replaced", SHORT).await;
     let (data, older) = (&pair.first.data, pair.first.data.with_file_name("older"));
+    // `cp` fails if the agent renames a file meanwhile.
+    send(pair.first.agent(), Signal::STOP);
     let copied = std::process::Command::new("cp")
         .arg("-a")
         .args([data, &older])
         .status();
+    send(pair.first.agent(), Signal::CONT);
     assert!(copied.unwrap().success());
     pair.create_exclusive().await;
     fs::rename(data, data.with_file_name("newer")).unwrap();
