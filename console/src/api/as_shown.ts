@@ -1,10 +1,10 @@
 // Refuses an action if its record is no longer the one that the page showed.
 //
-// Requests about homes, snapshots, files and sharing take only a name, and a name can come back for
-// another record while a dialog is open. A read just before the request narrows that gap to one round trip.
+// A name can come back for another record while a dialog is open. Each function compares the facts that the user has relied on,
+// and returns the revision at which they were the same. As `unchangedSince`, it covers the time until the request is applied.
 import { homePath } from '../state/homes';
-import { parse, request, revisionOf } from './client';
-import type { Home, Session, Snapshot, Template } from './types';
+import { parse, readAll, request, revisionOf } from './client';
+import type { Home, Secret, Session, Snapshot, Template } from './types';
 
 export function requireSession(session: Session): Promise<number> {
   return requireSame(`Session ${session.name}`, `/sessions/${session.name}`, session, ['id']);
@@ -15,15 +15,25 @@ export function requireHome(home: Home, ...fields: (keyof Home)[]): Promise<numb
   return requireSame(`Home ${home.name}`, homePath(home), home, ['id', ...fields]);
 }
 
-/** Returns the revision at which it was the same, for `unchangedSince`. */
 export function requireTemplate(template: Template): Promise<number> {
   const path = `/templates/${template.name}`;
   return requireSame(`Template ${template.name}`, path, template, ['createdAt', 'updatedAt']);
 }
 
-export async function requireSnapshot(home: Home, { name, createdAt }: Snapshot): Promise<void> {
-  const { saves } = await parse<{ saves: Snapshot[] }>(await request(homePath(home, '/history')));
+export async function requireSnapshot(home: Home, { name, createdAt }: Snapshot): Promise<number> {
+  const response = await request(homePath(home, '/history'));
+  const { saves } = await parse<{ saves: Snapshot[] }>(response);
   if (!saves.some((save) => save.name === name && save.createdAt === createdAt)) throw changed(`Snapshot ${name}`);
+  return revisionOf(response);
+}
+
+/** Without `shown`, there must be no secret of this name. */
+export async function requireSecret(scope: string, name: string, shown?: Secret): Promise<number> {
+  const { body, revision } = await readAll<Secret>(`/secrets?scope=${scope}`, 'secrets');
+  const current = body.find((secret) => secret.name === name);
+  if (current && !shown) throw new Error(`Secret ${name} exists already. Choose another name, or change that secret.`);
+  if (current?.updatedAt !== shown?.updatedAt) throw changed(`Secret ${name}`);
+  return revision;
 }
 
 async function requireSame<T>(label: string, path: string, shown: T, fields: (keyof T)[]): Promise<number> {

@@ -164,8 +164,8 @@ async function remove(home: Home): Promise<void> {
     ? `All files and snapshots of home ${name} are lost for good.`
     : `Home ${name} stays in the trash for 7 days.`;
   if (!(await ask('Delete this home?', text, 'Delete home'))) return;
-  await requireHome(home, 'state', 'user');
-  await send('DELETE', homePath(home, '', { now: `${now}` })).catch(reword());
+  const unchangedSince = `${await requireHome(home, 'state', 'user')}`;
+  await send('DELETE', homePath(home, '', { now: `${now}`, unchangedSince })).catch(reword());
 }
 
 function Undelete({ home, onClose }: { home: Home; onClose: () => void }) {
@@ -180,8 +180,8 @@ function Undelete({ home, onClose }: { home: Home; onClose: () => void }) {
 
 function Assign({ home, onClose }: { home: Home; onClose: () => void }) {
   const submit = async ({ user, name }: Record<string, string>) => {
-    await requireHome(home, 'user');
-    await send('POST', homePath(home, '/assign'), { user, ...(name && { name }) }).catch(
+    const unchangedSince = `${await requireHome(home, 'user')}`;
+    await send('POST', homePath(home, '/assign', { unchangedSince }), { user, ...(name && { name }) }).catch(
       reword({ user: 'User', name: 'New name' }),
     );
   };

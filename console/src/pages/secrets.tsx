@@ -1,6 +1,7 @@
 // The user's secrets, and for operators those of templates. The console can write a value, but never read one.
 
 import { useState } from 'preact/hooks';
+import { requireSecret } from '../api/as_shown';
 import { send } from '../api/client';
 import { reword } from '../api/page_words';
 import type { Secret } from '../api/types';
@@ -29,17 +30,17 @@ export function Secrets() {
 
 function SecretList({ scope, title, empty }: { scope: Scope; title: string; empty: string }) {
   const secrets = useSecrets(scope);
-  /** Name of the secret in the open dialog. It is empty for a new secret. */
-  const [editing, setEditing] = useState<string | null>(null);
-  const remove = async ({ name }: Secret) => {
+  const [editing, setEditing] = useState<Secret | 'new' | null>(null);
+  const remove = async (secret: Secret) => {
+    const { name } = secret;
     const text = `Sessions that use ${name} keep running, but cannot start again without it.`;
     if (await ask('Delete this secret?', text, 'Delete secret')) {
-      await send('DELETE', pathOf(scope, name));
+      await send('DELETE', await pathOf(scope, name, secret));
     }
   };
   const buttons = (secret: Secret) => (
     <RowMenu name={secret.name}>
-      <button type="button" onClick={() => setEditing(secret.name)} aria-label={`Change ${secret.name}`}>
+      <button type="button" onClick={() => setEditing(secret)} aria-label={`Change ${secret.name}`}>
         Change
       </button>
       <ActionButton onClick={() => remove(secret)} aria-label={`Delete ${secret.name}`}>
@@ -58,7 +59,7 @@ function SecretList({ scope, title, empty }: { scope: Scope; title: string; empt
     { title: 'Actions', show: buttons, class: 'buttons three menu' },
   ];
   const add = (
-    <button type="button" onClick={() => setEditing('')}>
+    <button type="button" onClick={() => setEditing('new')}>
       {scope === 'user' ? 'Add secret' : 'Add for templates'}
     </button>
   );
@@ -73,31 +74,28 @@ function SecretList({ scope, title, empty }: { scope: Scope; title: string; empt
         order={{ column: 0, descending: false }}
         empty={secrets ? empty : 'Loading'}
       />
-      {editing !== null && <SetSecret scope={scope} name={editing} others={secrets ?? []} onClose={close} />}
+      {editing && <SetSecret scope={scope} shown={editing === 'new' ? undefined : editing} onClose={close} />}
     </Panel>
   );
 }
 
-function SetSecret(props: { scope: Scope; name: string; others: Secret[]; onClose: () => void }) {
+function SetSecret({ scope, shown, onClose }: { scope: Scope; shown: Secret | undefined; onClose: () => void }) {
   // The form would trim the value.
   const [text, setText] = useState('');
   useHold(text !== '', 'The value of the secret is not saved.');
-  const submit = async ({ name = props.name }: Record<string, string>) => {
+  const submit = async ({ name = shown?.name ?? '' }: Record<string, string>) => {
     // An empty name or one of dots would change the address of the request.
     if (!/^[a-z0-9]/i.test(name)) throw new Error('The name must begin with a letter or digit.');
-    if (!props.name && props.others.some((other) => other.name === name)) {
-      throw new Error(`Secret ${name} exists already. Choose another name, or change that secret.`);
-    }
     // As in `regent secret set`, only a single line loses the line breaks after it.
     const value = text.replace(/^([^\n]*)\n+$/, '$1');
-    await send('PUT', pathOf(props.scope, name), { value }).catch(reword({ name: 'Name', value: 'Value' }));
-    if (props.name)
+    await send('PUT', await pathOf(scope, name, shown), { value }).catch(reword({ name: 'Name', value: 'Value' }));
+    if (shown)
       tell(`Secret ${name} was changed. Running and paused sessions keep the old value until you restart them.`);
   };
-  const title = props.name ? `Change ${props.name}` : 'Add a secret';
+  const title = shown ? `Change ${shown.name}` : 'Add a secret';
   return (
-    <FormDialog title={title} action="Save secret" submit={submit} onClose={props.onClose}>
-      {!props.name && <Field label="Name" name="name" required hint="Letters, digits, dots, hyphens and underscores" />}
+    <FormDialog title={title} action="Save secret" submit={submit} onClose={onClose}>
+      {!shown && <Field label="Name" name="name" required hint="Letters, digits, dots, hyphens and underscores" />}
       <label class="field">
         Value
         <textarea
@@ -113,6 +111,6 @@ function SetSecret(props: { scope: Scope; name: string; others: Secret[]; onClos
   );
 }
 
-function pathOf(scope: Scope, name: string): string {
-  return `/secrets/${encodeURIComponent(name)}?scope=${scope}`;
+async function pathOf(scope: Scope, name: string, shown?: Secret): Promise<string> {
+  return `/secrets/${encodeURIComponent(name)}?scope=${scope}&unchangedSince=${await requireSecret(scope, name, shown)}`;
 }

@@ -32,23 +32,21 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
     return () => stop.abort();
   }, [JSON.stringify(home)]);
 
-  /** Sends a request about a save, unless its name or that of the home now means another one. */
-  const change = async (save: Snapshot, method: string, path: string, body?: object) => {
-    await Promise.all([requireHome(home), requireSnapshot(home, save)]);
-    await send(method, path, body);
-  };
+  /** Returns `unchangedSince` for a request about a save. Fails if its name or that of the home now means another one. */
+  const asShown = async (save: Snapshot, ...fields: (keyof Home)[]) =>
+    `${Math.min(...(await Promise.all([requireHome(home, ...fields), requireSnapshot(home, save)])))}`;
   const revert = async (save: Snapshot) => {
     const restart = home.session ? ` Session ${home.session} restarts.` : '';
     const text = `Home ${home.name} gets the files of snapshot ${save.name}. Its current files become a new snapshot.${restart}`;
     if (!(await ask('Revert this home?', text, 'Revert home'))) return;
-    await requireHome(home, 'session');
-    await change(save, 'POST', homePath(home, '/revert'), { snapshot: save.name });
+    const unchangedSince = await asShown(save, 'session');
+    await send('POST', homePath(home, '/revert', { unchangedSince }), { snapshot: save.name });
     setBrowsing(null);
   };
   const remove = async (save: Snapshot) => {
     const text = `The files of snapshot ${save.name} are lost for good.`;
     if (!(await ask('Delete this snapshot?', text, 'Delete snapshot'))) return;
-    await change(save, 'DELETE', homePath(home, '/snapshots', { snapshot: save.name }));
+    await send('DELETE', homePath(home, '/snapshots', { snapshot: save.name, unchangedSince: await asShown(save) }));
     setBrowsing(null);
   };
   const take = async ({ snapshot }: Record<string, string>) => {

@@ -262,8 +262,8 @@ function Sharing({ session }: { session: Session }) {
   const { users = [], groups = [] } = session.sharedWith ?? {};
   const guests = [...users.map((name) => ['user', name] as const), ...groups.map((name) => ['group', name] as const)];
   const change = async (action: string, kind: string, name?: string) => {
-    await requireSession(session);
-    await send('POST', `/sessions/${session.name}/${action}`, { [kind]: name }).catch(reword({ [kind]: 'Name' }));
+    const path = `/sessions/${session.name}/${action}?unchangedSince=${await requireSession(session)}`;
+    await send('POST', path, { [kind]: name }).catch(reword({ [kind]: 'Name' }));
   };
   return (
     <Panel title="Sharing">

@@ -19,7 +19,7 @@ use regent_node::api::{Api, registration, response, validate};
 use regent_node::auth::caller::AuthenticatedCaller;
 use regent_node::ids;
 use regent_node::request::{Committed, ReadRequest, ReadView, WriteRequest};
-use regent_state::operation::{CreateToken, Removal};
+use regent_state::operation::{CreateToken, Guarded};
 use regent_state::record::{self, AgentSelector, Scheduling, Subject};
 use regent_state::{Caller, Operation, Permission, Record as _, Request as Proposal};
 use regent_types::auth::{ApiToken, TOKEN_HASH_HEADER};
@@ -28,8 +28,9 @@ use regent_types::{AgentId, Cpu, Memory, Revision, Time, agent as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use crate::search::Search;
+use crate::unchanged;
 use crate::users::{allocated, current_names};
-use crate::{search, unchanged};
 
 regent_node::list_query! {
     /// Query of `GET /agents`, without the labels.
@@ -45,7 +46,9 @@ regent_node::list_query! {
         /// Only the agents with these ids, separated by commas.
         ids: Option<String>,
         /// Only agents with this text in their id, platform or region, or in the key or value of a label.
-        search: Option<String>,
+        #[serde(default)]
+        #[param(value_type = Option<String>, max_length = 256)]
+        search: Search,
     }
 }
 
@@ -70,7 +73,7 @@ pub(super) async fn list(request: ReadRequest, RawQuery(query): RawQuery) -> Res
             && query.status.is_none_or(|wanted| wanted == status(agent))
             && query.scheduling.is_none_or(|wanted| wanted == scheduling(agent))
             && ids.as_ref().is_none_or(|ids| ids.contains(agent.id.as_str()))
-            && search::matches(query.search.as_deref(), searched_texts(agent))
+            && query.search.matches(searched_texts(agent))
             && snapshot.may(Permission::ReadAgent(&agent.id))
     };
     let agents = snapshot.state().agents();
@@ -190,7 +193,7 @@ pub(super) async fn delete(
     let force = query.force;
     let done = unchanged::propose(
         &request,
-        Removal::DeleteAgent { id, force },
+        Guarded::DeleteAgent { id, force },
         query.unchanged_since,
     )
     .await?;
@@ -268,8 +271,8 @@ pub(super) async fn lost(
     request: WriteRequest,
 ) -> Result<Response> {
     let powered_off = query.powered_off;
-    let removal = Removal::DeclareAgentLost { id, powered_off };
-    let done = unchanged::propose(&request, removal, query.unchanged_since).await?;
+    let operation = Guarded::DeclareAgentLost { id, powered_off };
+    let done = unchanged::propose(&request, operation, query.unchanged_since).await?;
     agent_reply(&request, &done)
 }
 

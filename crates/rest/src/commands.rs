@@ -26,7 +26,7 @@ use regent_types::{AgentId, CommandId, Revision, RolloutName, SessionName, Time}
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use crate::search;
+use crate::search::Search;
 use crate::wait::Wait;
 
 regent_node::list_query! {
@@ -46,7 +46,9 @@ regent_node::list_query! {
         /// Only commands that can be retried by themselves, or with `false` only the others.
         retryable: Option<bool>,
         /// Only commands with this text in their id, action, agent, session, sender or rollout.
-        search: Option<String>,
+        #[serde(default)]
+        #[param(value_type = Option<String>, max_length = 256)]
+        search: Search,
         /// List the newest first.
         #[serde(default)]
         newest: bool,
@@ -79,7 +81,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListCommands>
             && query
                 .retryable
                 .is_none_or(|wanted| wanted == is_retryable(state, command))
-            && search::matches(query.search.as_deref(), searched_texts(command))
+            && query.search.matches(searched_texts(command))
     };
     let records = in_order(state, &query, page.after(parse_seq)?);
     let records = |_: Keys<'_>| records.filter(matches_query);

@@ -14,13 +14,15 @@ use regent_node::api::paging::{self};
 use regent_node::api::query::{Name, Query, Read};
 use regent_node::api::response;
 use regent_node::auth::caller::AuthenticatedCaller;
-use regent_node::request::{ReadRequest, WriteRequest};
-use regent_state::operation::HomePath;
+use regent_node::request::{Committed, ReadRequest, WriteRequest};
+use regent_state::operation::{Guarded, HomePath};
 use regent_state::record::{self, HomeState};
 use regent_state::{Operation, Permission, Record as _, State};
-use regent_types::{AgentId, HomeName, UserName, home as api};
+use regent_types::{AgentId, HomeName, Revision, UserName, home as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
+
+use crate::unchanged;
 
 regent_node::list_query! {
     /// Query of `GET /homes`.
@@ -39,6 +41,30 @@ regent_node::list_query! {
 pub(super) struct Owner {
     /// Owner of the home [default: the caller]. Not needed if the name contains `~`.
     pub(super) user: Option<UserName>,
+}
+
+/// Query of the requests that change one home.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct Change {
+    /// Owner of the home [default: the caller]. Not needed if the name contains `~`.
+    user: Option<UserName>,
+    /// Answer 412 if the home or its saves have changed after this revision, such as the `X-Regent-Index` of a read.
+    #[param(value_type = Option<u64>)]
+    unchanged_since: Option<Revision>,
+}
+
+impl Change {
+    async fn propose(
+        self,
+        request: &WriteRequest,
+        name: HomeName,
+        operation: impl FnOnce(HomePath) -> Guarded,
+    ) -> Result<Committed> {
+        let path = Owner { user: self.user }.path(&request.caller, name)?;
+        unchanged::propose(request, operation(path), self.unchanged_since).await
+    }
 }
 
 impl Owner {
@@ -120,7 +146,7 @@ pub(super) async fn get(
 
 /// Query of `DELETE /homes/{name}`.
 #[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct Deletion {
     /// Owner of the home [default: the caller]. Not needed if the name contains `~`.
@@ -128,6 +154,9 @@ pub(super) struct Deletion {
     /// Deletes its files and saves for good, also if it is in the trash. Requires the role admin if it has a save.
     #[serde(default)]
     now: bool,
+    /// Answer 412 if the home or its saves have changed after this revision, such as the `X-Regent-Index` of a read.
+    #[param(value_type = Option<u64>)]
+    unchanged_since: Option<Revision>,
 }
 
 /// Delete a home
@@ -140,16 +169,26 @@ pub(super) struct Deletion {
     responses((status = 202, description = "The home is being deleted", body = api::Home), WriteProblems))]
 pub(super) async fn delete(
     Name(name): Name<HomeName>,
-    Query(Deletion { user, now }): Query<Deletion>,
+    Query(Deletion {
+        user,
+        now,
+        unchanged_since,
+    }): Query<Deletion>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let path = Owner { user }.path(&request.caller, name)?;
     let operation = if now {
-        Operation::DeleteHome(path)
+        Guarded::DeleteHome
     } else {
-        Operation::TrashHome(path)
+        Guarded::TrashHome
     };
-    propose(&request, operation, StatusCode::ACCEPTED).await
+    let change = Change {
+        user,
+        unchanged_since,
+    };
+    reply(
+        StatusCode::ACCEPTED,
+        &change.propose(&request, name, operation).await?,
+    )
 }
 
 /// Undelete a home
@@ -166,7 +205,10 @@ pub(super) async fn undelete(
 ) -> Result<Response> {
     let path = owner.path(&request.caller, name)?;
     let api::UndeleteHome { name } = request.json_or_default()?;
-    propose(&request, Operation::UndeleteHome(path, name), StatusCode::OK).await
+    reply(
+        StatusCode::OK,
+        &request.propose(Operation::UndeleteHome(path, name)).await?,
+    )
 }
 
 /// Assign a home
@@ -175,25 +217,22 @@ pub(super) async fn undelete(
 /// its files if the template allows programs now. Requires the role operator, or admin for a home without an owner.
 #[utoipa::path(post, path = "/api/v1/homes/{name}/assign", tag = "homes", operation_id = "assignHome",
     request_body = api::AssignHome,
-    params(("name" = HomeName, Path, description = "Name of the home"), Owner),
+    params(("name" = HomeName, Path, description = "Name of the home"), Change),
     responses((status = 200, description = "The home", body = api::Home), WriteProblems))]
 pub(super) async fn assign(
-    Name(name): Name<HomeName>,
-    Query(owner): Query<Owner>,
+    Name(old_name): Name<HomeName>,
+    Query(change): Query<Change>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let home = owner.path(&request.caller, name)?;
     let api::AssignHome { user, name } = request.json()?;
-    propose(
-        &request,
-        Operation::AssignHome { home, user, name },
+    let operation = |home| Guarded::AssignHome { home, user, name };
+    reply(
         StatusCode::OK,
+        &change.propose(&request, old_name, operation).await?,
     )
-    .await
 }
 
-async fn propose(request: &WriteRequest, operation: Operation, status: StatusCode) -> Result<Response> {
-    let done = request.propose(operation).await?;
+fn reply(status: StatusCode, done: &Committed) -> Result<Response> {
     let home = done.record::<record::Home>()?;
     Ok(response::record(status, done.revision, home.changed, &view(home)))
 }

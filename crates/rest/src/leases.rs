@@ -23,13 +23,14 @@ use regent_node::leases::keepalive::{KeepaliveBatcher, KeepaliveError};
 use regent_node::leases::waiters::{AcquireOutcome, AcquireRequest, LeaseWaiters};
 use regent_node::request::{ReadRequest, ReadView, WriteRequest};
 use regent_raft::ReadError;
-use regent_state::operation::Removal;
+use regent_state::operation::Guarded;
 use regent_state::{Operation, Permission, Record as _, Rejection, State, record};
 use regent_types::{Code, FencingToken, LeaseName, Principal, Revision, lease as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use crate::{search, unchanged};
+use crate::search::Search;
+use crate::unchanged;
 
 /// Maximum length of a holder's description, in characters.
 const MAX_HOLDER_CHARS: usize = 200;
@@ -42,7 +43,9 @@ regent_node::list_query! {
     /// Query of `GET /leases`.
     pub(super) struct ListLeases {
         /// Only leases with this text in their name, or in the holder or owner of their grant or of a candidate.
-        search: Option<String>,
+        #[serde(default)]
+        #[param(value_type = Option<String>, max_length = 256)]
+        search: Search,
     }
 }
 
@@ -56,13 +59,11 @@ regent_node::list_query! {
 pub(super) async fn list(request: ReadRequest, Query(query): Query<ListLeases>) -> Result<Response> {
     let page = query.page("leases")?;
     let snapshot = request.view(query.read()).await?;
-    let is_found = |holder: &str, owner: &Principal| {
-        search::matches(query.search.as_deref(), [holder, &owner.to_string()])
-    };
+    let is_found = |holder: &str, owner: &Principal| query.search.matches([holder, &owner.to_string()]);
     let own = |lease: &&Arc<record::Lease>| {
         let mut candidates = snapshot.state().queue_of(&lease.name);
         snapshot.may(Permission::ReadLease(lease))
-            && (search::matches(query.search.as_deref(), [lease.name.as_str()])
+            && (query.search.matches([lease.name.as_str()])
                 || is_found(&lease.holder, &lease.owner)
                 || candidates.any(|candidate| is_found(&candidate.holder, &candidate.owner)))
     };
@@ -372,12 +373,12 @@ pub(super) async fn force_release(
             format!("must have at most {MAX_REASON_CHARS} characters and no control characters"),
         ));
     }
-    let removal = if query.now {
-        Removal::ForceReleaseLease { name, reason }
+    let operation = if query.now {
+        Guarded::ForceReleaseLease { name, reason }
     } else {
-        Removal::RevokeLease { name, reason }
+        Guarded::RevokeLease { name, reason }
     };
-    let done = unchanged::propose(&request, removal, query.unchanged_since).await?;
+    let done = unchanged::propose(&request, operation, query.unchanged_since).await?;
     let lease = done.record::<record::Lease>()?;
     Ok(done.json(&view(lease, None, [])))
 }

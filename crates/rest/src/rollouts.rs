@@ -26,7 +26,7 @@ use regent_types::{AgentId, RolloutName, Time};
 use tokio::time::Instant;
 
 use crate::commands::{self, GetQuery, SendQuery};
-use crate::search;
+use crate::search::Search;
 use crate::wait::Wait;
 
 /// Time for which a rollout waits for unavailable agents, unless its sender sets another.
@@ -39,7 +39,9 @@ regent_node::list_query! {
         #[param(inline)]
         status: Option<RolloutStatus>,
         /// Only rollouts with this text in their name, action or sender.
-        search: Option<String>,
+        #[serde(default)]
+        #[param(value_type = Option<String>, max_length = 256)]
+        search: Search,
         /// List the newest first.
         #[serde(default)]
         newest: bool,
@@ -59,14 +61,11 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListRollouts>
     let matches_query = |rollout: &&Arc<record::Rollout>| {
         snapshot.may(Permission::UseRollout(rollout))
             && query.status.is_none_or(|status| rollout.state.status() == status)
-            && search::matches(
-                query.search.as_deref(),
-                [
-                    rollout.name.as_str(),
-                    &rollout.plan.action,
-                    rollout.sender.as_str(),
-                ],
-            )
+            && query.search.matches([
+                rollout.name.as_str(),
+                &rollout.plan.action,
+                rollout.sender.as_str(),
+            ])
     };
     let last = page.after(|key| key.parse().ok())?;
     let in_order: Box<dyn Iterator<Item = &Arc<record::Rollout>>> = if query.newest {

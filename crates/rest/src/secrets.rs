@@ -7,13 +7,15 @@ use regent_node::api::query::{Name, Query};
 use regent_node::api::response;
 use regent_node::auth::caller::AuthenticatedCaller;
 use regent_node::request::{ReadRequest, WriteRequest};
-use regent_state::operation::SetSecret;
+use regent_state::operation::{Guarded, SetSecret};
 use regent_state::record::{self, SecretOwner, SecretValue};
-use regent_state::{Operation, Permission, Rejection, State};
-use regent_types::SecretName;
+use regent_state::{Permission, Rejection, State};
 use regent_types::secret::{self as api, SecretScope};
+use regent_types::{Revision, SecretName};
 use serde::Deserialize;
 use utoipa::IntoParams;
+
+use crate::unchanged;
 
 regent_node::list_query! {
     /// Query parameters of the list.
@@ -27,13 +29,16 @@ regent_node::list_query! {
 
 /// Query parameters of a write.
 #[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct WriteQuery {
     /// `user` (default) for a secret of the caller, or `templates`.
     #[serde(default)]
     #[param(inline)]
     scope: SecretScope,
+    /// Answer 412 if the secret was created or has changed after this revision, such as the `X-Regent-Index` of a read.
+    #[param(value_type = Option<u64>)]
+    unchanged_since: Option<Revision>,
 }
 
 /// List secrets
@@ -82,11 +87,11 @@ pub(super) async fn set(
         return Err(ApiError::field("body", form));
     };
     let owner = owner(&request.api.node().view().state, &request.caller, query.scope)?;
-    let operation = Operation::SetSecret(SetSecret {
+    let operation = Guarded::SetSecret(SetSecret {
         key: owner.key(&name),
         value: SecretValue(value),
     });
-    let done = request.propose(operation).await?;
+    let done = unchanged::propose(&request, operation, query.unchanged_since).await?;
     let secret = done.record::<record::Secret>()?;
     Ok(response::json(done.status(), done.revision, &view(secret)))
 }
@@ -103,7 +108,8 @@ pub(super) async fn delete(
     request: WriteRequest,
 ) -> Result<Response> {
     let owner = owner(&request.api.node().view().state, &request.caller, query.scope)?;
-    let done = request.propose(Operation::DeleteSecret(owner.key(&name))).await?;
+    let operation = Guarded::DeleteSecret(owner.key(&name));
+    let done = unchanged::propose(&request, operation, query.unchanged_since).await?;
     Ok(response::no_content(done.revision))
 }
 

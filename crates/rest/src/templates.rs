@@ -25,8 +25,8 @@ use regent_node::api::query::{Name, Query, Read};
 use regent_node::api::{response, validate};
 use regent_node::auth::caller::AuthenticatedCaller;
 use regent_node::request::{ReadRequest, ReadView, WriteRequest};
+use regent_state::operation::Guarded;
 use regent_state::operation::PutTemplate;
-use regent_state::operation::Removal;
 use regent_state::record::{self, Timestamp};
 use regent_state::{Operation, Permission, RecordKind, Rejection, State};
 use regent_types::session::WhenFull;
@@ -285,7 +285,7 @@ pub(super) async fn delete(
     Query(query): Query<Unchanged>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let done = unchanged::propose(&request, Removal::DeleteTemplate { name }, query.unchanged_since).await?;
+    let done = unchanged::propose(&request, Guarded::DeleteTemplate { name }, query.unchanged_since).await?;
     Ok(response::no_content(done.revision))
 }
 

@@ -2,7 +2,7 @@
 
 use regent_node::api::error::Result;
 use regent_node::request::{Committed, WriteRequest};
-use regent_state::operation::{IfUnchanged, Removal};
+use regent_state::operation::{Guarded, IfUnchanged};
 use regent_state::{Operation, Outcome};
 use regent_types::Revision;
 use serde::Deserialize;
@@ -18,20 +18,20 @@ pub(crate) struct Unchanged {
     pub(crate) unchanged_since: Option<Revision>,
 }
 
-/// Proposes a removal until it has finished. Only its first turn has the condition, because that turn changes the record.
+/// Proposes an operation until it has finished. Only its first turn has the condition, because that turn changes the record.
 pub(crate) async fn propose(
     request: &WriteRequest,
-    removal: Removal,
+    operation: Guarded,
     since: Option<Revision>,
 ) -> Result<Committed> {
     if let Some(since) = since {
-        let removal = removal.clone();
+        let operation = operation.clone();
         let done = request
-            .propose(Operation::IfUnchanged(IfUnchanged { since, removal }))
+            .propose(Operation::IfUnchanged(IfUnchanged { since, operation }))
             .await?;
         if done.outcome != Outcome::Unfinished {
             return Ok(done);
         }
     }
-    request.propose_to_its_end(removal.into()).await
+    request.propose_to_its_end(operation.into()).await
 }

@@ -12,13 +12,13 @@ use regent_node::api::{response, validate};
 use regent_node::auth::login_limiter::LOGIN_LIMITER;
 use regent_node::auth::passwords;
 use regent_node::request::{Committed, ReadRequest, WriteRequest};
-use regent_state::operation::{ChangeQuota, ChangeUser, CreateUser, Removal};
+use regent_state::operation::{ChangeQuota, ChangeUser, CreateUser, Guarded};
 use regent_state::record::{self, Role};
 use regent_state::{Operation, Permission, Record as _};
 use regent_types::agent::AllocatedResources;
 use regent_types::{Cpu, Memory, Principal, UserName, auth as api};
 
-use crate::search;
+use crate::search::Search;
 use crate::unchanged::{self, Unchanged};
 
 /// Password length in characters. The maximum bounds the work of hashing.
@@ -28,7 +28,9 @@ regent_node::list_query! {
     /// Query of `GET /users`.
     pub(super) struct ListUsers {
         /// Only users with this text in their name, role, display name, provider or a group.
-        search: Option<String>,
+        #[serde(default)]
+        #[param(value_type = Option<String>, max_length = 256)]
+        search: Search,
     }
 }
 
@@ -46,8 +48,7 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListUsers>) -
     let records = |keys: Keys<'_>| {
         let found = users.range::<_, str>(keys).map(|(_, user)| user);
         found.filter(|user| {
-            snapshot.may(Permission::ReadUser(&user.name))
-                && search::matches(query.search.as_deref(), searched_texts(user))
+            snapshot.may(Permission::ReadUser(&user.name)) && query.search.matches(searched_texts(user))
         })
     };
     let (records, total, next_cursor) =
@@ -119,7 +120,7 @@ pub(super) async fn delete(
     Query(query): Query<Unchanged>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let done = unchanged::propose(&request, Removal::DeleteUser { name }, query.unchanged_since).await?;
+    let done = unchanged::propose(&request, Guarded::DeleteUser { name }, query.unchanged_since).await?;
     Ok(response::no_content(done.revision))
 }
 

@@ -18,7 +18,7 @@ use regent_types::{
 };
 use serde::{Deserialize, Serialize};
 
-pub use self::unchanged::{IfUnchanged, Removal};
+pub use self::unchanged::{Guarded, IfUnchanged};
 pub use crate::core::agents::RegisterAgent;
 pub use crate::core::agents::connections::{AgentConnected, Resign};
 pub use crate::core::agents::copies::RefuseCopy;
@@ -547,7 +547,7 @@ pub enum Operation {
     /// Records the labels and the metadata that an agent gives itself.
     #[serde(serialize_with = "Since::<3>::variant")]
     AgentDescribed(AgentDescribed),
-    /// Removes something, unless it has changed since the caller has read it.
+    /// Removes or changes something, unless it has changed since the caller has read it.
     #[serde(serialize_with = "Since::<3>::variant")]
     IfUnchanged(IfUnchanged),
     /// Changes the role, the quota and the password of a user together.

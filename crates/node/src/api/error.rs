@@ -212,7 +212,7 @@ impl From<Rejection> for ApiError {
                 } else {
                     "delete that session first"
                 };
-                let detail = format!("{text}; {remedy}, or choose another home with --home");
+                let detail = format!("{text}; {remedy} (a new session can choose another home with --home)");
                 Problem::new(Code::HomeInUse, detail).with("session", session.as_str())
             }
             Rejection::LeaseLost => Problem::new(Code::LeaseLost, text),

@@ -9,23 +9,23 @@ use regent_node::api::openapi::{ReadProblems, WriteProblems};
 use regent_node::api::query::{Name, Query};
 use regent_node::api::response;
 use regent_node::request::WriteRequest;
-use regent_state::operation::SaveRequest;
+use regent_state::operation::{Guarded, SaveRequest};
 use regent_state::record::{self, Save};
 use regent_state::{Operation, SavedHome};
-use regent_types::{Code, HomeName, SnapshotName, UserName, home as api};
+use regent_types::{Code, HomeName, Revision, SnapshotName, UserName, home as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::{Owner, view_in};
+use super::{Change, Owner, view_in};
 
-/// Query of the requests about one save.
+/// Query of the requests that read one save.
 #[derive(Debug, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct Selection {
     /// Owner of the home [default: the caller].
     pub(crate) user: Option<UserName>,
-    /// Name of a snapshot, or of a save in the history. Reads default to the save of `savedAt`.
+    /// Name of a snapshot, or of a save in the history [default: the save of `savedAt`].
     pub(crate) snapshot: Option<SnapshotName>,
 }
 
@@ -35,17 +35,17 @@ pub(crate) struct Selection {
 /// 409 if the home is not saved or its agent is offline, and 403 `quota_exceeded` for one snapshot too many.
 #[utoipa::path(post, path = "/api/v1/homes/{name}/save", tag = "homes", operation_id = "saveHome",
     request_body = api::SaveHome,
-    params(("name" = HomeName, Path, description = "Name of the home"), Owner),
+    params(("name" = HomeName, Path, description = "Name of the home"), Change),
     responses((status = 202, description = "The home", body = api::Home), WriteProblems))]
 pub(crate) async fn save_home(
     Name(name): Name<HomeName>,
-    Query(owner): Query<Owner>,
+    Query(change): Query<Change>,
     request: WriteRequest,
 ) -> Result<Response> {
     let api::SaveHome { snapshot } = request.json_or_default()?;
     respond(
         &request,
-        owner,
+        change,
         name,
         SaveRequest::Save(snapshot),
         StatusCode::ACCEPTED,
@@ -59,17 +59,17 @@ pub(crate) async fn save_home(
 /// again. The revert is cancelled if the current files cannot be saved.
 #[utoipa::path(post, path = "/api/v1/homes/{name}/revert", tag = "homes", operation_id = "revertHome",
     request_body = api::RevertHome,
-    params(("name" = HomeName, Path, description = "Name of the home"), Owner),
+    params(("name" = HomeName, Path, description = "Name of the home"), Change),
     responses((status = 202, description = "The home", body = api::Home), WriteProblems))]
 pub(crate) async fn revert_home(
     Name(name): Name<HomeName>,
-    Query(owner): Query<Owner>,
+    Query(change): Query<Change>,
     request: WriteRequest,
 ) -> Result<Response> {
     let api::RevertHome { snapshot } = request.json()?;
     respond(
         &request,
-        owner,
+        change,
         name,
         SaveRequest::Revert(snapshot),
         StatusCode::ACCEPTED,
@@ -82,17 +82,17 @@ pub(crate) async fn revert_home(
 /// Creates a persistent home of the same user and template from a save. A session can be created in it immediately.
 #[utoipa::path(post, path = "/api/v1/homes/{name}/clone", tag = "homes", operation_id = "cloneHome",
     request_body = api::CloneHome,
-    params(("name" = HomeName, Path, description = "Name of the home"), Owner),
+    params(("name" = HomeName, Path, description = "Name of the home"), Change),
     responses((status = 201, description = "The new home", body = api::Home), WriteProblems))]
 pub(crate) async fn clone_home(
     Name(name): Name<HomeName>,
-    Query(owner): Query<Owner>,
+    Query(change): Query<Change>,
     request: WriteRequest,
 ) -> Result<Response> {
     let api::CloneHome { name: new, snapshot } = request.json()?;
     respond(
         &request,
-        owner,
+        change,
         name,
         SaveRequest::Copy(snapshot, new),
         StatusCode::CREATED,
@@ -100,21 +100,41 @@ pub(crate) async fn clone_home(
     .await
 }
 
+/// Query of the deletion of a snapshot.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct Deletion {
+    /// Owner of the home [default: the caller].
+    user: Option<UserName>,
+    /// Name of a snapshot, or of a save in the history.
+    snapshot: SnapshotName,
+    /// Answer 412 if the home or its saves have changed after this revision, such as the `X-Regent-Index` of a read.
+    #[param(value_type = Option<u64>)]
+    unchanged_since: Option<Revision>,
+}
+
 /// Delete a snapshot
 ///
 /// An automatic save requires the role admin.
 #[utoipa::path(delete, path = "/api/v1/homes/{name}/snapshots", tag = "homes", operation_id = "deleteSnapshot",
-    params(("name" = HomeName, Path, description = "Name of the home"), Selection),
+    params(("name" = HomeName, Path, description = "Name of the home"), Deletion),
     responses((status = 200, description = "The home", body = api::Home), WriteProblems))]
 pub(crate) async fn delete_snapshot(
     Name(name): Name<HomeName>,
-    Query(Selection { user, snapshot }): Query<Selection>,
+    Query(Deletion {
+        user,
+        snapshot,
+        unchanged_since,
+    }): Query<Deletion>,
     request: WriteRequest,
 ) -> Result<Response> {
-    let snapshot = snapshot.ok_or_else(|| ApiError::field("snapshot", "is required"))?;
     respond(
         &request,
-        Owner { user },
+        Change {
+            user,
+            unchanged_since,
+        },
         name,
         SaveRequest::DeleteSnapshot(snapshot),
         StatusCode::OK,
@@ -126,14 +146,21 @@ pub(crate) async fn delete_snapshot(
 ///
 /// Empties `notices`. Rescued snapshots stay.
 #[utoipa::path(delete, path = "/api/v1/homes/{name}/notices", tag = "homes", operation_id = "dismissHomeNotices",
-    params(("name" = HomeName, Path, description = "Name of the home"), Owner),
+    params(("name" = HomeName, Path, description = "Name of the home"), Change),
     responses((status = 200, description = "The home", body = api::Home), WriteProblems))]
 pub(crate) async fn dismiss_notices(
     Name(name): Name<HomeName>,
-    Query(owner): Query<Owner>,
+    Query(change): Query<Change>,
     request: WriteRequest,
 ) -> Result<Response> {
-    respond(&request, owner, name, SaveRequest::DismissNotices, StatusCode::OK).await
+    respond(
+        &request,
+        change,
+        name,
+        SaveRequest::DismissNotices,
+        StatusCode::OK,
+    )
+    .await
 }
 
 /// Get the key of a home
@@ -207,14 +234,13 @@ pub(crate) async fn read(
 
 async fn respond(
     request: &WriteRequest,
-    owner: Owner,
+    change: Change,
     name: HomeName,
     asked: SaveRequest,
     status: StatusCode,
 ) -> Result<Response> {
-    let done = request
-        .propose(Operation::RequestSave(owner.path(&request.caller, name)?, asked))
-        .await?;
+    let operation = |path| Guarded::RequestSave(path, asked);
+    let done = change.propose(request, name, operation).await?;
     // The write is committed, so a failure must not look as if it were not.
     let view = request
         .api

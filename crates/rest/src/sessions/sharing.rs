@@ -4,14 +4,15 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result};
 use regent_node::api::openapi::WriteProblems;
-use regent_node::api::query::{Name, NoQuery};
+use regent_node::api::query::{Name, Query};
 use regent_node::request::WriteRequest;
-use regent_state::Operation;
 use regent_state::limits::MAX_GROUP_NAME;
+use regent_state::operation::Guarded;
 use regent_state::record::Audience;
 use regent_types::{SessionName, session as api};
 
 use super::session_reply;
+use crate::unchanged::{self, Unchanged};
 
 /// Share a session
 ///
@@ -19,14 +20,14 @@ use super::session_reply;
 /// programs, copy files, read logs, forward ports or change it. Requires the session's user or an operator.
 #[utoipa::path(post, path = "/api/v1/sessions/{name}/share", tag = "sessions", operation_id = "shareSession",
     request_body = api::ShareSession,
-    params(("name" = SessionName, Path, description = "Session name")),
+    params(("name" = SessionName, Path, description = "Session name"), Unchanged),
     responses((status = 200, description = "The session", body = api::Session), WriteProblems))]
 pub(crate) async fn share(
     Name(name): Name<SessionName>,
-    _: NoQuery,
+    Query(query): Query<Unchanged>,
     request: WriteRequest,
 ) -> Result<Response> {
-    propose(name, &request, true).await
+    propose(name, query, &request, true).await
 }
 
 /// Stop sharing a session
@@ -34,17 +35,22 @@ pub(crate) async fn share(
 /// Removes a user or a group from `sharedWith`. Requires the session's user or an operator.
 #[utoipa::path(post, path = "/api/v1/sessions/{name}/unshare", tag = "sessions", operation_id = "unshareSession",
     request_body = api::ShareSession,
-    params(("name" = SessionName, Path, description = "Session name")),
+    params(("name" = SessionName, Path, description = "Session name"), Unchanged),
     responses((status = 200, description = "The session", body = api::Session), WriteProblems))]
 pub(crate) async fn unshare(
     Name(name): Name<SessionName>,
-    _: NoQuery,
+    Query(query): Query<Unchanged>,
     request: WriteRequest,
 ) -> Result<Response> {
-    propose(name, &request, false).await
+    propose(name, query, &request, false).await
 }
 
-async fn propose(name: SessionName, request: &WriteRequest, is_shared: bool) -> Result<Response> {
+async fn propose(
+    name: SessionName,
+    query: Unchanged,
+    request: &WriteRequest,
+    is_shared: bool,
+) -> Result<Response> {
     let api::ShareSession { user, group } = request.json()?;
     if group.as_ref().is_some_and(|group| group.len() > MAX_GROUP_NAME) {
         return Err(ApiError::field(
@@ -54,12 +60,11 @@ async fn propose(name: SessionName, request: &WriteRequest, is_shared: bool) -> 
     }
     let with = Audience::new(user, group).non_empty();
     let with = with.ok_or_else(|| ApiError::field("body", "requires `user` or `group`"))?;
-    let done = request
-        .propose(Operation::ShareSession {
-            name,
-            with,
-            is_shared,
-        })
-        .await?;
+    let operation = Guarded::ShareSession {
+        name,
+        with,
+        is_shared,
+    };
+    let done = unchanged::propose(request, operation, query.unchanged_since).await?;
     session_reply(&request.api, StatusCode::OK, &done)
 }

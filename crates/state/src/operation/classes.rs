@@ -49,6 +49,7 @@ impl Operation {
             Self::CreateCommand(command) => matches!(command.action, Action::Custom(_)),
             // Nodes create the tokens of logins, and admins need tokens for repairs.
             Self::CreateToken(_) => !txn.may(Permission::ManageCluster),
+            Self::IfUnchanged(op) => Self::from(op.operation.clone()).needs_room(txn),
             Self::CreateSession(_)
             | Self::PatchSession(_)
             | Self::UpdateSession(_)

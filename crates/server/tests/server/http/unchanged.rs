@@ -61,6 +61,63 @@ async fn removal_ends_no_session_that_was_not_read() {
 }
 
 #[tokio::test]
+async fn name_that_came_back_is_not_the_record_that_was_read() {
+    let node = Node::start().await;
+    let ada = node.user("ada", "user").await;
+    let bob = node.user("bob", "user").await;
+    node.register("a").await;
+    let _agent = node.agent("a").await;
+    let before = as_it_is(&node).await;
+    let session = json!({ "template": "sleep", "name": "s", "home": "work" });
+    ada.post("sessions", session).await.is(202);
+    ada.put(&format!("secrets/key?{before}"), json!({ "value": "first" }))
+        .await
+        .is(201);
+
+    for (path, body) in [
+        ("homes/work/save", json!({})),
+        ("homes/work/revert", json!({ "snapshot": "a" })),
+        ("homes/work/clone", json!({ "name": "copy" })),
+        ("homes/work/assign", json!({ "user": "bob" })),
+    ] {
+        let path = format!("{path}?user=ada&{before}");
+        bob.post(&path, body.clone()).await.is(403);
+        node.post(&path, body).await.problem(412, "changed");
+    }
+    for path in [
+        "homes/work?",
+        "homes/work?now=true&",
+        "homes/work/snapshots?snapshot=a&",
+        "secrets/key?",
+    ] {
+        ada.delete(&format!("{path}{before}"))
+            .await
+            .problem(412, "changed");
+    }
+    let (value, guest) = (json!({ "value": "second" }), json!({ "user": "bob" }));
+    ada.put(&format!("secrets/key?{before}"), value.clone())
+        .await
+        .problem(412, "changed");
+    ada.post(&format!("sessions/s/share?{before}"), guest.clone())
+        .await
+        .problem(412, "changed");
+
+    let now = as_it_is(&node).await;
+    ada.put(&format!("secrets/key?{now}"), value).await.is(200);
+    ada.delete(&format!("secrets/key?{}", as_it_is(&node).await))
+        .await
+        .is(204);
+    // The agent's connection changes the session on its own.
+    let always = format!("unchangedSince={}", u64::MAX);
+    ada.post(&format!("sessions/s/share?{always}"), guest)
+        .await
+        .is(200);
+    ada.delete(&format!("homes/work?{always}"))
+        .await
+        .problem(409, "home_in_use");
+}
+
+#[tokio::test]
 async fn user_changes_whole_or_not_at_all() {
     let node = Node::start().await;
     node.user("ada", "user").await;

@@ -1172,7 +1172,7 @@ fn operation(world: &World, step: &Step<'_>) -> (Operation, bool) {
             let name = user(step.arg(0));
             let op = regent_state::operation::IfUnchanged {
                 since: Revision(step.number("since").unwrap()),
-                removal: regent_state::operation::Removal::DeleteUser { name },
+                operation: regent_state::operation::Guarded::DeleteUser { name },
             };
             (Operation::IfUnchanged(op), false)
         }
