@@ -110,10 +110,10 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
     );
   }
   if (browsing) {
-    const copy = ({ name }: Record<string, string>) =>
-      change(browsing, 'POST', homePath(home, '/clone'), { name, snapshot: browsing.name }).catch(
-        reword({ name: 'Name' }),
-      );
+    const copy = async ({ name }: Record<string, string>) => {
+      const path = homePath(home, '/clone', { unchangedSince: await asShown(browsing) });
+      await send('POST', path, { name, snapshot: browsing.name }).catch(reword({ name: 'Name' }));
+    };
     return (
       <FormDialog title={`Copy ${home.name}@${browsing.name}`} action="Copy home" submit={copy} onClose={onClose}>
         <Field label="Name of the new home" name="name" required />
