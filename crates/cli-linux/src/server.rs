@@ -52,6 +52,7 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitCode> {
     seed_fault()?;
     let lifeline = Lifeline::parse(config.lifeline.as_deref())?;
     config.issues_certificate = tls::issues_certificate(&config)?;
+    service_manager::limit_the_wait_of_a_boot();
     let join = async {
         if config.issues_certificate {
             join::with_keyring(&config).await.map(|()| None)
@@ -95,6 +96,7 @@ pub(crate) async fn run(mut config: ServerConfig) -> anyhow::Result<ExitCode> {
     let failure = tokio::select! {
         never = reload_certificates_on_hangup(hangup, tls) => match never {},
         never = notify_when_ready(&server, &data) => match never {},
+        never = service_manager::show_status(&server) => match never {},
         // Possible before the node is ready: a node that was removed while it was down fails immediately.
         reason = server.failed() => Some(reason),
         // No graceful shutdown, in which the copy would speak for its original.

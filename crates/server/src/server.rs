@@ -287,6 +287,14 @@ impl Server {
         }
     }
 
+    /// Checks whether the node can serve requests, as far as it knows without a write.
+    ///
+    /// # Errors
+    /// The reasons why it cannot.
+    pub fn check_readiness(&self) -> Result<(), Vec<String>> {
+        self.gateway.readiness.check()
+    }
+
     /// Gives the machine of `regent init` its name, and makes the token of its agent valid. Idempotent.
     ///
     /// # Errors

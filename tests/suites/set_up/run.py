@@ -5,6 +5,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "support"))
 
+import boot
 import browsers
 import company
 import keys
@@ -17,6 +18,7 @@ cases.main(
     obstacles.killed_init,
     obstacles.killed_join,
     obstacles.hostile_agent,
+    boot.boot_without_a_quorum,
     membership.first_session,
     membership.join_and_leave,
     membership.cloned_machine,

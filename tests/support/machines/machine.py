@@ -135,11 +135,14 @@ class Machine:
         self.run("sh -s configure", (PROJECT / "deploy/release/deb/postinst").read_text())
         self.sync()
 
-    def shut_down(self):
+    def stop_units(self):
         """Stops the units as `systemctl poweroff` does."""
         self.is_connected = False
         self.write("/run/systemd/system/off.target", OFF_TARGET)
         self.run("systemctl start --job-mode=replace-irreversibly off.target")
+
+    def shut_down(self):
+        self.stop_units()
         self.sync()
         self.power_off()
 

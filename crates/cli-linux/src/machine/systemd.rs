@@ -398,7 +398,7 @@ pub(super) fn enable(unit: Unit) -> anyhow::Result<()> {
     control(&["enable", "--now", "--no-block", unit.name()]).map(drop)
 }
 
-/// Returns true if a unit is enabled, and runs or is about to. A node counts as starting until it has a quorum.
+/// Returns true if a unit is enabled, and runs or is about to. A node can count as starting until it has a quorum.
 pub(super) fn is_in_service(unit: Unit) -> anyhow::Result<bool> {
     let name = unit.name();
     let has_process = property(name, "MainPID")? != "0";
