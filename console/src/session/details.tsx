@@ -143,7 +143,7 @@ function Charts({ session }: { session: Session }) {
           title="Disk"
           points={points((usage) => usage.diskBytes ?? 0)}
           format={bytes}
-          limit={quantity(disk) || undefined}
+          limit={quantity(claimSize(session) ?? disk) || undefined}
         />
       )}
       <Chart title="Processes" points={points((usage) => usage.processes)} />
@@ -204,6 +204,10 @@ function About({ session, more }: { session: Session; more: Session | null }) {
             ['Owner', session.user],
             ['Cores reserved', cores(quantity(session.resources.cpuRequest ?? session.resources.cpu))],
             ['Disk limit', session.resources.disk && bytes(quantity(session.resources.disk))],
+            [
+              'Claim',
+              claimSize(session) && `Only ${bytes(quantity(claimSize(session)))}; Kubernetes cannot enlarge it`,
+            ],
             ['Created', <Ago time={session.createdAt} />],
             ['Last activity', <Ago time={more?.status.lastActivity} />],
             ['Last exit', exitText(session.exit)],
@@ -302,4 +306,9 @@ function Sharing({ session }: { session: Session }) {
       </ul>
     </Panel>
   );
+}
+
+/** Returns the size of the session's claim in Kubernetes, if that is below its disk limit. */
+function claimSize({ metadata }: Session): string | undefined {
+  return (metadata as { claimSize?: string } | null)?.claimSize;
 }

@@ -6,7 +6,7 @@ use kube::ResourceExt as _;
 use kube::api::{DeleteParams, DynamicObject, Preconditions};
 use regent_runtime::stamps::HomeStamp;
 use regent_runtime::{HomeReport, RuntimeError, RuntimeEvent, StartSpec};
-use regent_types::{FencingToken, HomeId, Revision};
+use regent_types::{FencingToken, HomeId, Memory, Revision};
 use serde_json::{Value, json};
 
 use crate::backend::Backend;
@@ -58,6 +58,29 @@ impl Backend {
             Err(_) => Err(RuntimeError::Waiting {
                 condition: format!("the deletion of the former claim {name}"),
             }),
+        }
+    }
+
+    /// Enlarges the claim of a home to the disk limit of a start. Returns its size if Kubernetes refuses that, as for a storage class
+    /// without `allowVolumeExpansion`.
+    pub(crate) async fn grow_home(&self, spec: &StartSpec) -> Result<Option<Memory>, RuntimeError> {
+        let Some(limit) = spec.disk.map(|limit| Memory(limit.bytes)) else {
+            return Ok(None);
+        };
+        let name = self.scope()?.home(spec.home.id);
+        let claims = self.client.claims();
+        let size = claims.get(&name).await?.and_then(|claim| size_of_claim(&claim));
+        let Some(size) = size.filter(|size| *size < limit) else {
+            return Ok(None);
+        };
+        let patch = json!({ "spec": { "resources": { "requests": { "storage": limit.to_string() } } } });
+        match claims.patch(&name, patch).await {
+            Ok(_) => Ok(None),
+            Err(error) if error.is_invalid() || error.is_over_quota() => {
+                tracing::info!(%error, claim = name, "cannot enlarge the claim; the session keeps its size");
+                Ok(Some(size))
+            }
+            Err(error) => Err(error.with_context(format!("cannot enlarge {}", claims.display_name(&name)))),
         }
     }
 
@@ -172,6 +195,13 @@ fn is_outdated_request(claim: &DynamicObject, wanted: &Value) -> bool {
     let request = claim.annotations().get(annotation::REQUEST);
     is_empty
         && request.is_some_and(|request| wanted["metadata"]["annotations"][annotation::REQUEST] != *request)
+}
+
+/// A volume can be larger than the request, and a request is larger while its volume grows.
+fn size_of_claim(claim: &DynamicObject) -> Option<Memory> {
+    let sizes = ["/spec/resources/requests/storage", "/status/capacity/storage"];
+    let parse = |pointer| claim.data.pointer(pointer)?.as_str()?.parse().ok();
+    sizes.into_iter().filter_map(parse).max()
 }
 
 fn stamp_of(claim: &DynamicObject, stamp: HomeStamp) -> Revision {

@@ -23,6 +23,8 @@ pub(crate) struct SessionManifests {
     config_map: Value,
     /// Manifest of the pod, without its owner.
     pub(crate) pod: Value,
+    /// Size of the home's claim, if that is below the disk limit.
+    pub(crate) claim_size: Option<Memory>,
     secret: Value,
     /// `None` if the session has no port, because a Service needs at least one.
     service: Option<Value>,
@@ -99,6 +101,7 @@ impl SessionManifests {
             name,
             config_map,
             pod,
+            claim_size: None,
             secret,
             service,
             policy,
@@ -119,6 +122,9 @@ impl SessionManifests {
         });
         if let Some(port) = container["ports"][0]["containerPort"].as_u64() {
             config_map["data"][key::PORT] = port.to_string().into();
+        }
+        if let Some(size) = self.claim_size {
+            config_map["data"][key::CLAIM_SIZE] = size.to_string().into();
         }
         config_map
     }

@@ -82,6 +82,8 @@ pub(crate) mod key {
     pub(crate) const PORT: &str = "port";
     pub(crate) const CPU_LIMIT: &str = "cpuLimit";
     pub(crate) const MEMORY_LIMIT: &str = "memoryLimit";
+    /// Absent unless the claim is smaller than the disk limit.
+    pub(crate) const CLAIM_SIZE: &str = "claimSize";
 }
 
 /// Length of the hash of agent and cluster in object names, in hexadecimal digits.

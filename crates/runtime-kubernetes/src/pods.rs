@@ -23,34 +23,28 @@ const MAX_SIGNAL: i32 = 31;
 /// Seconds after the end of its grace period at which a pod counts as stuck. A working kubelet has killed it long before.
 const STUCK_SECONDS: i64 = 30;
 
-/// Part of the message of a kubelet that could not read a Secret in time. Its reason is the same as for a missing Secret.
-const SLOW_API_ERROR: &str = "failed to sync";
+// The kubelet retries each error of a waiting container. A start gives up only for those that follow from its own request.
 
-/// Waiting reasons that do not resolve without a change of the template or the cluster.
-const PERMANENT_WAIT_REASONS: [&str; 3] = [
-    "InvalidImageName",
-    "ErrImageNeverPull",
-    "CreateContainerConfigError",
-];
+/// Reasons for the name and the pull policy of an image: `EnsureImageExists` in the kubelet's `images/image_manager.go`.
+const PERMANENT_WAIT_REASONS: [&str; 2] = ["InvalidImageName", "ErrImageNeverPull"];
 
-/// Parts of engine messages that say that a container can never be created. Other errors may be temporary.
-const PERMANENT_CREATE_ERRORS: [&str; 4] = [
-    "executable file not found",
-    "no such file or directory",
-    "permission denied",
-    "exec format error",
-];
+/// Parts of the messages of the kubelet's `verifyRunAsNonRoot`, and of runc and crun for a program that the image lacks or cannot
+/// run. Other causes of `CreateContainerConfigError` and `CreateContainerError` pass, such as a Secret that is not there yet.
+const PERMANENT_CREATE_ERRORS: [&str; 4] = ["runAsNonRoot", "non-root policy", "executable file", "exec: \""];
 
-/// Parts of registry messages that say that an image does not exist or that access is denied.
-const PERMANENT_PULL_ERRORS: [&str; 5] = [
+/// Parts of the messages for the codes `MANIFEST_UNKNOWN`, `NAME_UNKNOWN` and `DENIED` of a registry. `translatePullError` in moby's
+/// `distribution/errors.go` takes the same for final. A plain "permission denied" comes from the machine, not the registry.
+const PERMANENT_PULL_ERRORS: [&str; 6] = [
     "not found",
     "manifest unknown",
     "does not exist",
-    "denied",
+    "access denied",
+    "denied:",
     "invalid reference",
 ];
 
-/// Termination reasons for a program that never ran, because it is missing or cannot be executed.
+/// Termination reasons for a program that never ran: `errorStartReason` in containerd's CRI plug-in, and Docker's name for it. The
+/// container counts as exited, so `restartPolicy: Never` does not try it again.
 const NEVER_STARTED_REASONS: [&str; 2] = ["ContainerCannotRun", "StartError"];
 
 /// Status of a session's container.
@@ -72,9 +66,6 @@ pub(crate) struct Blocker {
     pub(crate) problem: Problem,
     /// Whether waiting longer cannot help.
     pub(crate) is_permanent: bool,
-    /// Whether this is a failed image pull with the registry's message. During the back-off that follows, the kubelet
-    /// reports a message without the cause.
-    pub(crate) is_failed_pull: bool,
 }
 
 /// Status of one pod of a session.
@@ -200,7 +191,7 @@ fn condition<'a>(status: &'a Value, kind: &str, value: &str) -> Option<&'a Value
 }
 
 /// Returns the problem of an init container, which keeps the session's container from starting.
-fn init_blocker(container: &Value) -> Option<Blocker> {
+fn init_blocker(container: &Value, has_pod_failed: bool) -> Option<Blocker> {
     if container["ready"] == true {
         return None;
     }
@@ -210,8 +201,8 @@ fn init_blocker(container: &Value) -> Option<Blocker> {
             let name = container["name"].as_str().unwrap_or_default().to_owned();
             Some(Blocker {
                 problem: Problem::new(ProblemKind::InitContainerFailed { name, exit }, Some(&message)),
-                is_permanent: true,
-                is_failed_pull: false,
+                // The kubelet restarts a sidecar, and fails the pod for any other init container.
+                is_permanent: has_pod_failed,
             })
         }
         ContainerStatus::Exited(_)
@@ -225,7 +216,8 @@ fn container_status(status: &Value, containers: &[Value]) -> ContainerStatus {
     if let Some(container) = containers.iter().find(|container| container["name"] == CONTAINER) {
         let own = status_of(container);
         if own == ContainerStatus::Creating
-            && let Some(blocker) = items(&status["initContainerStatuses"]).find_map(init_blocker)
+            && let Some(blocker) = items(&status["initContainerStatuses"])
+                .find_map(|init| init_blocker(init, status["phase"] == "Failed"))
         {
             return ContainerStatus::Blocked(blocker);
         }
@@ -238,7 +230,6 @@ fn container_status(status: &Value, containers: &[Value]) -> ContainerStatus {
                 condition["message"].as_str().or(condition["reason"].as_str()),
             ),
             is_permanent: false,
-            is_failed_pull: false,
         }),
         None => ContainerStatus::Creating,
     }
@@ -272,7 +263,6 @@ fn status_of(container: &Value) -> ContainerStatus {
             ContainerStatus::Blocked(Blocker {
                 problem: Problem::new(ProblemKind::ImagePull { image }, message),
                 is_permanent,
-                is_failed_pull: reason != "ImagePullBackOff",
             })
         }
         _ => ContainerStatus::Blocked(Blocker {
@@ -283,15 +273,11 @@ fn status_of(container: &Value) -> ContainerStatus {
                 message,
             ),
             is_permanent: is_permanent(reason, message.unwrap_or_default()),
-            is_failed_pull: false,
         }),
     }
 }
 
 fn is_permanent(reason: &str, message: &str) -> bool {
-    if message.contains(SLOW_API_ERROR) {
-        return false;
-    }
     PERMANENT_WAIT_REASONS.contains(&reason)
         || PERMANENT_CREATE_ERRORS.iter().any(|text| message.contains(text))
 }
@@ -304,7 +290,6 @@ fn exit_status(terminated: &Value) -> Option<ContainerStatus> {
         return Some(ContainerStatus::Blocked(Blocker {
             problem: Problem::new(ProblemKind::ProgramNotExecutable, message.or(Some(reason))),
             is_permanent: true,
-            is_failed_pull: false,
         }));
     }
     // Kubelets report a container that is created but not started as terminated with code 0, and one that was lost with
@@ -491,7 +476,23 @@ mod tests {
                 && text
                     == "CreateContainerConfigError: container has runAsNonRoot and image will run as root"
         );
-        assert!(!blocked("UnknownReason", "").1);
+        for (reason, message) in [
+            ("UnknownReason", ""),
+            (
+                "CreateContainerConfigError",
+                "services have not yet been read at least once",
+            ),
+            (
+                "CreateContainerError",
+                "dial unix /run/containerd/containerd.sock: connect: no such file or directory",
+            ),
+            (
+                "ErrImagePull",
+                "dial tcp 192.0.2.1:443: connect: permission denied",
+            ),
+        ] {
+            assert!(!blocked(reason, message).1, "{message}");
+        }
     }
 
     #[test]
@@ -507,7 +508,6 @@ mod tests {
                     Some("0/1 nodes are available: 1 Insufficient memory.")
                 ),
                 is_permanent: false,
-                is_failed_pull: false
             })
         );
     }

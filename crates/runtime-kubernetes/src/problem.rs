@@ -39,10 +39,6 @@ impl Problem {
             message: message.map(str::to_owned),
         }
     }
-
-    pub(crate) fn is_image_pull(&self) -> bool {
-        matches!(self.kind, ProblemKind::ImagePull { .. })
-    }
 }
 
 impl fmt::Display for Problem {

@@ -162,8 +162,8 @@ impl SessionRecord {
         };
         let invalid = |field: &str| format!("{field} is missing or invalid");
         let data = |name: &str| config_map.data["data"][name].as_str();
-        let limits = [key::CPU_LIMIT, key::MEMORY_LIMIT];
-        let metadata = limits.map(|name| (name.to_owned(), data(name).unwrap_or_default().to_owned()));
+        let limits = [key::CPU_LIMIT, key::MEMORY_LIMIT, key::CLAIM_SIZE].into_iter();
+        let metadata = limits.filter_map(|name| Some((name.to_owned(), data(name)?.to_owned())));
         Ok(Self {
             name: meta.name.clone().ok_or_else(|| invalid("metadata.name"))?,
             uid: meta.uid.clone().ok_or_else(|| invalid("metadata.uid"))?,
@@ -195,7 +195,7 @@ impl SessionRecord {
                 .creation_timestamp
                 .as_ref()
                 .and_then(|time| u64::try_from(time.0.as_millisecond()).ok()),
-            metadata: metadata.into(),
+            metadata: metadata.collect(),
         })
     }
 }

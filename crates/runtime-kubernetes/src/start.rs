@@ -59,6 +59,8 @@ impl Backend {
             }
         }
 
+        manifests.claim_size = self.grow_home(spec).await?;
+
         self.mark_started_here(&session.session, session.start_id);
         let started = Box::pin(self.start_manifests(&manifests, &session)).await;
         if started.is_err() {

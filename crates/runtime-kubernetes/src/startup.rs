@@ -1,7 +1,8 @@
 //! Waits until the container of a session runs, exits or cannot run.
 //!
 //! A pod may wait for a machine, a volume or an image for any time. A call then ends with [`RuntimeError::Waiting`] and leaves the
-//! pod as it is, so that an autoscaler or a pull can go on.
+//! pod as it is, so that an autoscaler or a pull can go on. That includes a pull that has failed: the kubelet shows the old error
+//! during its next attempt.
 
 use std::time::Duration;
 
@@ -9,16 +10,12 @@ use regent_runtime::{RuntimeError, RuntimeEvent, SessionRef};
 use tokio::time::Instant;
 
 use crate::backend::Backend;
-use crate::pods::{Blocker, ContainerStatus};
-use crate::problem::Problem;
+use crate::pods::ContainerStatus;
 use crate::record::{SessionPhase, SessionRecord};
 use crate::workload::Workload;
 
 /// Interval at which a start looks for the reason of its delay. Most starts have finished before the first one.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
-
-/// Timeout for an image pull that keeps failing.
-const PULL_FAILURE_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Backend {
     /// Waits until the container runs and accepts connections on its port, and stores that. A container that does not accept any
@@ -39,7 +36,6 @@ impl Backend {
         let mut next_report = deadline.min(Instant::now() + PROGRESS_INTERVAL);
         let mut last_report = String::new();
         let mut running_since = None;
-        let mut failures = PullFailures::default();
         loop {
             let workload = self.starting_workload(session, record).await?;
             if matches!(
@@ -64,17 +60,22 @@ impl Backend {
                         return self.mark_started(session, &workload).await;
                     }
                 }
-                Some(ContainerStatus::Blocked(blocker)) => failures.check(now, session, blocker)?,
-                Some(ContainerStatus::Creating | ContainerStatus::Exited(_)) | None => {
-                    failures = PullFailures::default();
+                Some(ContainerStatus::Blocked(blocker)) if blocker.is_permanent => {
+                    return Err(RuntimeError::InvalidSpec {
+                        session: session.session.clone(),
+                        reason: blocker.problem.to_string(),
+                    });
                 }
+                Some(
+                    ContainerStatus::Blocked(_) | ContainerStatus::Creating | ContainerStatus::Exited(_),
+                )
+                | None => {}
             }
 
             if now >= next_report
                 && let Some(condition) = self.explain_delay(&workload).await?
             {
-                // A failing pull stays in this call, which measures its timeout.
-                if now >= deadline && failures.since.is_none() {
+                if now >= deadline {
                     return Err(RuntimeError::Waiting { condition });
                 }
                 if condition != last_report {
@@ -132,40 +133,5 @@ impl Backend {
             Some(event) => Ok(Some(format!("{condition} ({event})"))),
             None => Ok(Some(condition)),
         }
-    }
-}
-
-/// Failed pulls of one pod in a row.
-#[derive(Debug, Default)]
-struct PullFailures {
-    since: Option<Instant>,
-    /// Last answer of the registry. During the back-off that follows, the kubelet's message may lack it.
-    cause: Option<Problem>,
-}
-
-impl PullFailures {
-    /// Returns an error if a start should not wait any longer for a blocked container.
-    fn check(&mut self, now: Instant, session: &SessionRef, blocker: Blocker) -> Result<(), RuntimeError> {
-        if blocker.problem.is_image_pull() {
-            self.since.get_or_insert(now);
-        } else {
-            *self = Self::default();
-        }
-        if blocker.is_failed_pull {
-            self.cause = Some(blocker.problem.clone());
-        }
-
-        let session = session.session.clone();
-        let reason = self.cause.clone().unwrap_or(blocker.problem).to_string();
-        if blocker.is_permanent {
-            return Err(RuntimeError::InvalidSpec { session, reason });
-        }
-        if self
-            .since
-            .is_some_and(|since| now - since >= PULL_FAILURE_TIMEOUT)
-        {
-            return Err(RuntimeError::StartFailed { session, reason });
-        }
-        Ok(())
     }
 }

@@ -216,6 +216,12 @@ fn fields(s: &Session, usage: &Result<SessionUsage, String>) -> Vec<(&'static st
         ("Memory", of(memory, s.resources.memory.map(size))),
         ("GPUs", s.resources.gpu.map(|count| count.to_string())),
         ("Disk", of(disk.clone(), s.resources.disk.map(size)).or(disk)),
+        (
+            "Claim",
+            s.metadata["claimSize"]
+                .as_str()
+                .map(|size| format!("only {size}; Kubernetes cannot enlarge it to the disk limit")),
+        ),
         ("Processes", used.map(|used| used.processes.to_string())),
         ("Not measured", failure.cloned()),
         ("CPU limit", reported("cpuLimit")),

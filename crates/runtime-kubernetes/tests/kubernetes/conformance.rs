@@ -31,7 +31,7 @@ impl Target for Conformance<'_> {
         with_port(shell(session, SERVE_PORTS), 8080, EVENT_TIMEOUT)
     }
 
-    /// Uses a missing program, because a failed pull is retried for a while. `failed_pull_names_the_image` covers images.
+    /// Uses a missing program, because a start waits for a registry that cannot be reached.
     fn broken(&self, session: SessionName) -> StartSpec {
         StartSpec {
             command: "no-such-program".to_owned(),

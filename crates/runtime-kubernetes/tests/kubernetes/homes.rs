@@ -2,10 +2,12 @@
 
 use futures::future::join_all;
 use regent_conformance as conformance;
+use regent_runtime::disk::DiskLimit;
 use regent_runtime::{Runtime as _, StartSpec};
 use regent_runtime_kubernetes::{KubernetesOptions, KubernetesRuntime};
+use regent_types::StartId;
 
-use crate::namespace::{TestNamespace, output, patched, yaml};
+use crate::namespace::{GRACE, TestNamespace, output, patched, yaml};
 
 async fn open_with_root(namespace: &TestNamespace) -> KubernetesRuntime {
     namespace.administer(&format!(
@@ -101,4 +103,47 @@ async fn restricted_pods_share_a_home_only_with_the_same_user() {
     spec.image = Some("regent-test-user:number".to_owned());
     runtime.start(&spec).await.unwrap();
     assert_eq!(output(runtime, &spec, "cat /config/key").await, "secret");
+}
+
+/// Regression: a session showed a limit of 50Gi, on a claim of 1Gi.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn claim_grows_with_the_limit_or_the_session_names_its_size() {
+    let namespace = TestNamespace::new("grows").await;
+    let name = &namespace.name;
+    let volume = serde_json::json!({
+        "apiVersion": "v1", "kind": "PersistentVolume", "metadata": { "name": name },
+        "spec": {
+            "capacity": { "storage": "1Gi" }, "accessModes": ["ReadWriteOnce"], "storageClassName": name,
+            "hostPath": { "path": format!("/run/{name}"), "type": "DirectoryOrCreate" },
+        },
+    });
+    namespace.administer(&format!("echo '{volume}' | kubectl create -f -"));
+    let runtime = open_with_root(&namespace).await;
+    let mut spec = patched("grows", "{}");
+    spec.container.storage_class = Some(name.clone());
+    spec.container.security.run_as_user = Some(0);
+    let mut claim_size = async |number: u64, gib: u64| {
+        spec.start_id = StartId::new(1, number);
+        spec.disk = Some(DiskLimit {
+            bytes: gib << 30,
+            tolerated: None,
+        });
+        let started = runtime.start(&spec).await.unwrap();
+        runtime.stop(&spec.session_ref(), GRACE).await.unwrap();
+        started.metadata.get("claimSize").cloned()
+    };
+    assert_eq!(claim_size(1, 1).await, None);
+    assert_eq!(claim_size(2, 50).await.as_deref(), Some("1Gi"));
+
+    let class = serde_json::json!({
+        "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": { "name": name },
+        "provisioner": "example.org/none", "allowVolumeExpansion": true,
+    });
+    namespace.administer(&format!("echo '{class}' | kubectl create -f -"));
+    assert_eq!(claim_size(3, 50).await, None);
+    assert_eq!(
+        namespace.administer("kubectl get pvc -o jsonpath='{..requests.storage}'"),
+        "50Gi"
+    );
 }

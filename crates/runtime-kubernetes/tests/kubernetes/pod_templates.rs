@@ -7,7 +7,7 @@ use regent_runtime_kubernetes::KubernetesOptions;
 use regent_types::template::ManifestMount;
 use serde_json::{Value, json};
 
-use crate::namespace::{GRACE, TestNamespace, output, patched, yaml};
+use crate::namespace::{GRACE, TestNamespace, output, patched, waits_for, yaml};
 
 const COMPANY: &str = "
 metadata: {labels: {team: research}}
@@ -158,4 +158,28 @@ async fn patch_has_the_same_result_as_with_kubectl() {
         patched_by_kubectl(manifest_of(TEMPLATE).await, json!({})),
         patched_by_kubectl(manifest_of("{}").await, yaml(TEMPLATE).into())
     );
+}
+
+/// Regression: both failed the start, although the kubelet tries again.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
+async fn start_waits_for_a_secret_and_a_sidecar() {
+    const PATCH: &str = "spec: {initContainers: [{name: side, image: 'regent-test:1', restartPolicy: Always,
+        envFrom: [{secretRef: {name: late}}], volumeMounts: [{name: home, mountPath: /mnt}],
+        command: [sh, -c, 'mkdir /mnt/tried && exit 1; touch /mnt/up; trap exit TERM; sleep 1000 & wait'],
+        startupProbe: {exec: {command: [test, -e, /mnt/up]}, periodSeconds: 1, failureThreshold: 300}}]}";
+    let namespace = TestNamespace::new("passing").await;
+    let mut options = namespace.options();
+    options.permissions = vec!["secret=late".parse().unwrap(), "field=*".parse().unwrap()];
+    options.wait.first = std::time::Duration::from_secs(1);
+    options.wait.later = options.wait.first;
+    let runtime = namespace.open_with(options).await;
+    let spec = patched("passing", PATCH);
+    waits_for("secret \"late\" not found", async || runtime.start(&spec).await).await;
+    namespace.administer("kubectl create secret generic late");
+    let started = eventually("the start", async || match runtime.start(&spec).await {
+        Err(regent_runtime::RuntimeError::Waiting { .. }) => None,
+        other => Some(other.unwrap()),
+    });
+    assert_eq!(started.await.state, regent_runtime::ObservedState::Running);
 }

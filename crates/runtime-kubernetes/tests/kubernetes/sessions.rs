@@ -7,12 +7,14 @@ use kube::ResourceExt as _;
 use kube::api::ListParams;
 use regent_harness::docker::OUT_OF_MEMORY_ATTEMPTS;
 use regent_harness::eventually;
-use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeError, RuntimeEvent, StartSpec};
+use regent_runtime::{Exit, ObservedState, Runtime as _, RuntimeEvent, StartSpec};
 use regent_types::stream::PortTarget;
 use regent_types::{SessionName, StartId};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::namespace::{EVENT_TIMEOUT, GRACE, SLEEP, TestNamespace, event, session, shell, with_port};
+use crate::namespace::{
+    EVENT_TIMEOUT, GRACE, SLEEP, TestNamespace, event, session, shell, waits_for, with_port,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
@@ -105,19 +107,20 @@ async fn exit_of(events: &mut futures::stream::BoxStream<'static, RuntimeEvent>,
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes: tests/suites/run.sh kubernetes"]
-async fn failed_pull_names_the_image() {
+async fn unreachable_registry_is_a_wait() {
     let namespace = TestNamespace::new("image").await;
-    let runtime = namespace.open().await;
+    let runtime = namespace.open_impatient().await;
     let spec = StartSpec {
         image: Some("no-such-image:1".to_owned()),
         ..shell(session("no-image"), SLEEP)
     };
-    let error = runtime.start(&spec).await.unwrap_err();
-    let text = error.to_string();
-    // The registry is unreachable, which may be temporary.
-    assert!(matches!(error, RuntimeError::StartFailed { .. }), "{error:?}");
-    // Under load, the kubelet may already report its back-off, which names the image as well.
-    assert!(text.contains("no-such-image:1"), "{text}");
+    // The kubelet has given up once, and will try again.
+    waits_for(
+        "Back-off pulling image \"no-such-image:1\": ErrImagePull",
+        async || runtime.start(&spec).await,
+    )
+    .await;
+    runtime.stop(&spec.session_ref(), GRACE).await.unwrap();
     assert_eq!(namespace.leftovers(&spec.session).await, Vec::<String>::new());
 }
 
