@@ -59,6 +59,8 @@ pub enum Rule {
     Reject(Cidr),
     /// Closes addresses on the session's own loopback interface, which the other rules leave open.
     RejectLocal(Cidr),
+    /// Limits the rate of packets to a local name server that forwards each query in a connection of the machine.
+    LimitLocal(Cidr),
 }
 
 /// Returns the rules of `network: restricted`. Every filter closes IPv6.
@@ -131,6 +133,9 @@ fn filter_output(rules: &[Rule], limit: Option<ConnectionLimit>, uplink: Uplink)
         if let Rule::RejectLocal(network) = *rule {
             output.push(vec![Step::IsTo(network), Step::Reject]);
         }
+        if let (Rule::LimitLocal(network), Some(limit)) = (*rule, limit) {
+            output.push(vec![Step::IsTo(network), Step::ExceedsRate(limit), Step::Drop]);
+        }
     }
     output.push(vec![Step::IsLoopback, Step::Accept]);
     // A loopback address on another interface: slirp4netns would deliver the packet to the machine.
@@ -145,10 +150,13 @@ fn filter_output(rules: &[Rule], limit: Option<ConnectionLimit>, uplink: Uplink)
     if let Uplink::Bridge(_) = uplink {
         output.push(vec![Step::IsReply, Step::Accept]);
     }
+    // No packet on the loopback interface gets this far.
     output.extend(rules.iter().map(|rule| match *rule {
         Rule::Allow(network) => vec![Step::IsTo(network), Step::Accept],
         Rule::AllowDns(network) => vec![Step::IsTo(network), Step::HasPort(DNS_PORT), Step::Accept],
-        Rule::Reject(network) | Rule::RejectLocal(network) => vec![Step::IsTo(network), Step::Reject],
+        Rule::Reject(network) | Rule::RejectLocal(network) | Rule::LimitLocal(network) => {
+            vec![Step::IsTo(network), Step::Reject]
+        }
     }));
     output.into_iter().map(|steps| (Chain::Output, steps)).collect()
 }

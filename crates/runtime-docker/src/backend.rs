@@ -64,6 +64,8 @@ pub(crate) struct Backend {
     pub(crate) separation: tokio::sync::Mutex<Separation>,
     /// Result of `Tool::Limits`.
     pub(crate) default_limits: tokio::sync::OnceCell<HardLimits>,
+    /// Result of `Tool::Layers`.
+    pub(crate) layers_folder: tokio::sync::OnceCell<Option<PathBuf>>,
     /// The agent is exiting. Each creation of a container holds this for reading.
     pub(crate) is_closed: Arc<tokio::sync::RwLock<bool>>,
     /// Volumes of each container that is being created.
@@ -95,6 +97,7 @@ impl Backend {
             addresses: tokio::sync::Mutex::default(),
             separation: tokio::sync::Mutex::default(),
             default_limits: tokio::sync::OnceCell::new(),
+            layers_folder: tokio::sync::OnceCell::new(),
             is_closed: Arc::default(),
             creations: watch::Sender::default(),
             freezes: Mutex::default(),
@@ -224,6 +227,8 @@ pub(crate) struct EngineInfo {
     pub(crate) socket: Option<PathBuf>,
     /// Data folder of the engine, on its machine.
     pub(crate) root: PathBuf,
+    /// Whether images and layers are in the folder of containerd, which need not be below `root`. The default since Docker 29.
+    pub(crate) uses_containerd_store: bool,
     /// Number of processors. The engine rejects a higher limit.
     pub(crate) cores: Option<u64>,
     /// Whether the engine logs to JSON files, which grow without bound unless a container sets a limit.

@@ -25,6 +25,8 @@ use crate::exit_tracker::RunId;
 use crate::names::{self, ContainerIdentity, Scope, VolumePurpose};
 use crate::tools::Tool;
 
+/// Exit code after SIGKILL.
+const KILLED: u8 = 128 + 9;
 /// Time for a container to end after the engine has killed its init.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the removal of a container by another client.
@@ -177,12 +179,11 @@ fn stop_incomplete(session: &SessionName) -> impl Fn(bollard::errors::Error) -> 
     }
 }
 
-/// Decodes the exit code of an exclusive session, as [`regent_linux::watchdog`] defines it.
+/// Decodes the exit code of an exclusive session, as [`regent_linux::watchdog`] defines it. Its timer kills the watchdog, whatever
+/// `OOMKilled` says about other processes.
 fn exit_of_watchdog(mut state: ContainerState) -> Exit {
-    const KILLED: u8 = 128 + 9;
     match state.exit_code.and_then(|code| u8::try_from(code).ok()) {
-        Some(FENCED) => return Exit::Fenced,
-        Some(KILLED) if state.oom_killed != Some(true) => return Exit::Fenced,
+        Some(FENCED | KILLED) => return Exit::Fenced,
         Some(CHILD_KILLED) => state.exit_code = Some(KILLED.into()),
         _ => {}
     }
@@ -192,10 +193,8 @@ fn exit_of_watchdog(mut state: ContainerState) -> Exit {
 fn exit_of(state: &ContainerState) -> Exit {
     let code = state.exit_code.unwrap_or_default();
     match i32::try_from(code) {
-        Ok(code) if code != 0 && state.oom_killed == Some(true) => {
-            tracing::debug!(code, "container was killed because it ran out of memory");
-            Exit::OutOfMemory
-        }
+        // The engine sets `OOMKilled` if any process was killed for memory, and keeps it until the next start.
+        Ok(code) if code == i32::from(KILLED) && state.oom_killed == Some(true) => Exit::OutOfMemory,
         // The engine reports a signal as 128 plus its number.
         Ok(code @ 129..=192) => Exit::Signal(code - 128),
         Ok(code) => Exit::Code(code),

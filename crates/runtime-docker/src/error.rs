@@ -49,7 +49,7 @@ pub(crate) fn engine_error(context: impl Into<String>) -> impl FnOnce(Error) -> 
     let what = context.into();
     move |source| RuntimeError::Engine {
         what,
-        // Status 400 means that the request itself is invalid, so a retry would fail again. Other errors can be
+        // Status 400 is moby's `errdefs.InvalidParameter`, so a retry would fail again. Other errors can be
         // temporary, for example a restart of the engine or a full disk.
         retryable: status(&source) != Some(400),
         source: message(&source).into(),

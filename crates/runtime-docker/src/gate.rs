@@ -35,7 +35,7 @@ use regent_types::cidr::Cidr;
 
 use crate::backend::{Backend, MachineAddresses, POLL_INTERVAL, RegentImage};
 use crate::containers::ContainerPhase;
-use crate::error::{is_missing, message};
+use crate::error::{engine_error, is_missing, message};
 use crate::names;
 use crate::tools::Tool;
 
@@ -45,9 +45,9 @@ const NO_NETWORK: &str = "none";
 const PROBE_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(240, 0, 0, 1));
 /// Address of the engine's name server in each container. It can forward queries from outside of the container's namespace.
 const ENGINE_NAME_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11));
-/// Timeout for the agent to connect a container.
-const GATE_TIMEOUT: Duration = Duration::from_mins(2);
-const GATE_INTERVAL: Duration = Duration::from_millis(10);
+/// Bounds of the time between two looks of the gate. It grows with the wait.
+const MIN_GATE_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_GATE_INTERVAL: Duration = Duration::from_millis(500);
 /// Age at which the addresses of the engine's machine are read again. Each read starts a container.
 const ADDRESSES_INTERVAL: Duration = Duration::from_mins(1);
 /// Attempts to move a container to a network. An attempt can fail while another replica moves the same container.
@@ -103,14 +103,18 @@ impl Backend {
     pub(crate) async fn open_gates(&self) -> Result<(), RuntimeError> {
         let Some(scope) = self.scope() else { return Ok(()) };
         self.require_separation().await?;
+        let mut result = Ok(());
         for container in self.list_containers(&scope, None).await? {
             if container.phase() == ContainerPhase::Running
                 && let Err(error) = self.open_gate(&container.id).await
             {
-                tracing::warn!(session = %container.identity.session, %error, "failed to connect a container; its program will not start");
+                let session = &container.identity.session;
+                result = Err(engine_error(format!(
+                    "cannot connect the container of session {session}"
+                ))(error));
             }
         }
-        Ok(())
+        result
     }
 
     /// Filters a container that has just started with a network, as after `docker restart`.
@@ -208,9 +212,12 @@ impl Backend {
 
     /// Returns the rules for a container in `subnet`. The first rule that matches a packet decides.
     fn public_rules(&self, allowed: Vec<Cidr>, addresses: MachineAddresses, subnet: Cidr) -> Vec<Rule> {
-        let mut rules = vec![Rule::Reject(PROBE_ADDRESS.into())];
+        let mut rules = vec![
+            Rule::LimitLocal(ENGINE_NAME_SERVER.into()),
+            Rule::Reject(PROBE_ADDRESS.into()),
+        ];
         rules.extend(allowed.into_iter().map(Rule::Allow));
-        // The engine forwards queries from within the namespace of the container.
+        // Before Docker 28, the engine forwards queries from within the namespace of the container.
         rules.extend(addresses.name_servers.into_iter().map(Rule::AllowDns));
 
         // Allow the user's other sessions, but not the machine, which has the first address and receives broadcasts.
@@ -342,17 +349,14 @@ pub(crate) fn command<'a>(regent: &RegentImage, env: impl Iterator<Item = &'a St
 }
 
 /// Main function of `regent internal gate`. Returns only if the program cannot be executed.
+///
+/// The wait has no timeout, because the engine or the agent can be away for any time. The agent removes a start that it gives up.
 pub(crate) fn main(program: &OsStr, arguments: &[OsString]) -> ExitCode {
-    let deadline = Instant::now() + GATE_TIMEOUT;
-    let error = loop {
-        if is_filtered_and_connected() {
-            break Command::new(program).args(arguments).exec();
-        }
-        if Instant::now() >= deadline {
-            break io::Error::other("the agent has not filtered the network of the container");
-        }
-        std::thread::sleep(GATE_INTERVAL);
-    };
+    let began = Instant::now();
+    while !is_filtered_and_connected() {
+        std::thread::sleep((began.elapsed() / 100).clamp(MIN_GATE_INTERVAL, MAX_GATE_INTERVAL));
+    }
+    let error = Command::new(program).args(arguments).exec();
 
     // If the write fails, the exit code still reports the failure.
     let _ = io::stderr()

@@ -14,7 +14,7 @@ use futures::StreamExt as _;
 use regent_client::Backoff;
 use regent_types::image::ImageReference;
 use serde::Deserialize;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout_at};
 
 use crate::backend::CALL_TIMEOUT;
 use crate::error::{is_missing, message, status};
@@ -131,12 +131,12 @@ struct LayerProgress {
     total_bytes: u64,
 }
 
-/// Pulls an image once. The engine reports each step, so `silence_timeout` without a report means that the pull is stuck.
+/// Pulls an image once. Fails after `stall_timeout` without news.
 async fn pull(
     docker: &Docker,
     image: &ImageReference,
     credentials: Option<DockerCredentials>,
-    silence_timeout: Duration,
+    stall_timeout: Duration,
     progress: &impl Fn(String, Option<u32>),
 ) -> Result<(), Error> {
     let mut options = CreateImageOptionsBuilder::new().from_image(image.as_str());
@@ -147,11 +147,18 @@ async fn pull(
     let mut lines = docker.create_image(Some(options.build()), None, credentials);
     let mut layers: BTreeMap<String, LayerProgress> = BTreeMap::new();
     let mut reported = None;
-    while let Some(line) = timeout(silence_timeout, lines.next())
+    let mut steps = BTreeMap::new();
+    let mut deadline = Instant::now() + stall_timeout;
+    while let Some(line) = timeout_at(deadline, lines.next())
         .await
         .map_err(|_| Error::RequestTimeoutError)?
     {
         let line = line?;
+        // The containerd image store repeats its reports ten times a second, also while nothing arrives.
+        let position = line.progress_detail.as_ref().and_then(|detail| detail.current);
+        if steps.insert((line.id.clone(), line.status.clone()), position) != Some(position) {
+            deadline = Instant::now() + stall_timeout;
+        }
         let (Some(layer), Some(detail)) = (line.id, line.progress_detail) else {
             continue;
         };
@@ -186,12 +193,16 @@ async fn pull(
 }
 
 /// Returns whether a retry would fail in the same way: the image does not exist, or access is denied.
+///
+/// `translatePullError` in moby's `distribution/errors.go` answers these with 401 and 404, and an unusable name or media type with
+/// 400. Once the response has begun, only their texts arrive. A plain "permission denied" comes from the machine, not the registry.
 fn is_permanent(error: &Error) -> bool {
     let text = message(error).to_ascii_lowercase();
     let permanent = [
         "not found",
         "manifest unknown",
-        "denied",
+        "access denied",
+        "denied:",
         "unauthorized",
         "no basic auth",
         "invalid reference",

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
+use parking_lot::Mutex;
 use regent_linux::deadlines::Deadlines;
 use regent_runtime::disk::{DiskSpace, DiskTarget, DiskUsage};
 use regent_runtime::exec::{LogStream, StartedProgram};
@@ -25,6 +26,7 @@ use regent_types::stream::{ExecRequest, LogRequest, PortTarget};
 use regent_types::template::LOCAL_IMAGE_PREFIX;
 use regent_types::{ClusterId, FencingToken, HomeId, Revision, SessionName};
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::{Backend, CALL_TIMEOUT, EngineInfo, Separation};
 use crate::containers::ContainerPhase;
@@ -32,12 +34,17 @@ use crate::error::engine_error;
 use crate::options::DockerOptions;
 use crate::{events, exclusive, helper_containers};
 
+/// Time between two attempts to complete interrupted starts.
+const COMPLETION_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Runs sessions as containers. Must be used within a tokio runtime.
 #[derive(derive_more::Debug)]
 #[debug("DockerRuntime({runtime_id})")]
 pub struct DockerRuntime {
     backend: Arc<Backend>,
     runtime_id: String,
+    /// Task of the last call of `complete_starts`.
+    completion: Mutex<Option<AbortOnDropHandle<()>>>,
     _stop_following: DropGuard,
 }
 
@@ -71,6 +78,8 @@ impl DockerRuntime {
         let mut engine_info = EngineInfo {
             socket: options.host.strip_prefix("unix://").map(PathBuf::from),
             root: info.docker_root_dir.unwrap_or_default().into(),
+            uses_containerd_store: (info.driver_status.iter().flatten().flatten())
+                .any(|text| text.starts_with("io.containerd.snapshotter.")),
             cores: info.ncpu.map(i64::unsigned_abs),
             logs_to_json_files: info.logging_driver.as_deref() == Some("json-file"),
             // The engine reports the commit "N/A" if it cannot run its init.
@@ -109,6 +118,7 @@ impl DockerRuntime {
         Ok(Self {
             backend,
             runtime_id,
+            completion: Mutex::default(),
             _stop_following: stopped.drop_guard(),
         })
     }
@@ -123,6 +133,7 @@ impl DockerRuntime {
             if let Err(RuntimeError::Engine { source, .. }) = self.backend.require_separation().await {
                 tracing::warn!(error = %source, "failed to separate the networks of users; retrying before each session with a network");
             }
+            self.backend.find_layers().await;
         })
     }
 }
@@ -235,11 +246,13 @@ impl Runtime for DockerRuntime {
 
     fn complete_starts(&self) {
         let backend = Arc::clone(&self.backend);
-        tokio::spawn(async move {
-            if let Err(error) = Box::pin(backend.open_gates()).await {
-                tracing::warn!(%error, "failed to complete interrupted starts; they will time out");
+        let task = tokio::spawn(async move {
+            while let Err(error) = Box::pin(backend.open_gates()).await {
+                tracing::warn!(%error, "failed to complete interrupted starts; retrying");
+                tokio::time::sleep(COMPLETION_INTERVAL).await;
             }
         });
+        *self.completion.lock() = Some(AbortOnDropHandle::new(task));
     }
 
     /// Removes the agent's helpers, its unused networks and the files of its relay.

@@ -357,6 +357,7 @@ mod tests {
             socket: Some("/run/docker.sock".into()),
             logs_to_json_files: true,
             has_init: true,
+            uses_containerd_store: false,
             deadlines: None,
         };
         let scope = Scope {

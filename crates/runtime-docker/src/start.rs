@@ -146,6 +146,7 @@ impl Backend {
             // As process 1 without an init, the program would ignore SIGTERM.
             plan.container.stop_signal = Some("SIGKILL".to_owned());
         }
+        Box::pin(self.find_layers()).await;
         let read_limits = async || self.run_tool(&Tool::Limits, "none").await.map(|tool| tool.value);
         let limits = self.default_limits.get_or_try_init(read_limits).await;
         let limits = limits.map_err(|error| start_failed(spec, message(&error)))?;
@@ -372,9 +373,13 @@ impl Backend {
 }
 
 /// Returns whether an error says that the image does not contain the program or cannot execute it. A retry cannot
-/// succeed then.
+/// succeed then. moby's `daemon/errors.go` gives such texts the exit codes 126 and 127, and calls them an invalid configuration.
 fn is_program_unusable(error: &str) -> bool {
     let error = error.to_ascii_lowercase();
+    // The socket of containerd is missing while that restarts.
+    if error.contains("dial unix") {
+        return false;
+    }
     [
         "executable file not found",
         "no such file or directory",

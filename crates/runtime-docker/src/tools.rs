@@ -40,6 +40,8 @@ pub(crate) enum Tool {
     Addresses,
     /// Returns the [`HardLimits`].
     Limits,
+    /// Returns the folder of containerd that has the tool's own layer, if its file system is an overlay. The API does not name it.
+    Layers,
     /// Installs a packet filter in the network namespace that the tool has joined.
     Filter {
         rules: Vec<Rule>,
@@ -112,7 +114,7 @@ impl Backend {
         let capabilities: &[&str] = match tool {
             Tool::Filter { .. } | Tool::FlushConntrack(_) | Tool::Separate => &["NET_ADMIN"],
             Tool::Kill(_) => &["KILL"],
-            Tool::Addresses | Tool::Limits | Tool::Hold => &[],
+            Tool::Addresses | Tool::Limits | Tool::Layers | Tool::Hold => &[],
         };
         let task = json!(tool).to_string();
         let helper = HelperContainer {
@@ -177,6 +179,7 @@ fn run(tool: Tool) -> io::Result<Value> {
             queued_signals: hard_limit(Resource::Sigpending)?,
             message_queue_bytes: hard_limit(Resource::Msgqueue)?,
         })?,
+        Tool::Layers => json!(folder_of_layers(&fs::read_to_string("/proc/self/mounts")?)),
         Tool::Filter {
             rules,
             connection_limit,
@@ -208,6 +211,15 @@ fn run(tool: Tool) -> io::Result<Value> {
             Value::Null
         }
     })
+}
+
+fn folder_of_layers(mounts: &str) -> Option<String> {
+    let root = mounts.lines().find(|mount| mount.starts_with("overlay / "))?;
+    let layer = root
+        .split(',')
+        .find_map(|option| option.strip_prefix("upperdir="))?;
+    let (folder, _) = layer.split_once("/io.containerd.snapshotter.")?;
+    Some(folder.replace("\\040", " "))
 }
 
 fn hard_limit(resource: Resource) -> io::Result<Option<i64>> {

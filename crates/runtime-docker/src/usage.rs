@@ -16,6 +16,10 @@ use regent_types::observe::SessionUsage;
 
 use crate::backend::Backend;
 use crate::error::{engine_error, is_missing};
+use crate::tools::Tool;
+
+/// Default `root` of containerd.
+const CONTAINERD_FOLDER: &str = "/var/lib/containerd";
 
 impl Backend {
     /// Measures the container of a running session.
@@ -115,20 +119,35 @@ impl Backend {
         }
     }
 
-    /// Returns the space of the engine's disk, if the engine is on this machine.
+    /// Returns the space of the engine's disks, if the engine is on this machine.
     pub(crate) async fn disk_space(&self) -> Vec<DiskSpace> {
         if self.engine_info.socket.is_none() {
             return Vec::new();
         }
-        let mut candidates = vec![self.engine_info.root.clone()];
-        // An agent in a container does not see the engine's folder, but its own root is on that disk.
-        if Path::new("/.dockerenv").exists() {
-            candidates.push(PathBuf::from("/"));
+        let root = &self.engine_info.root;
+        let folders = if Path::new("/.dockerenv").exists() && tokio::fs::metadata(root).await.is_err() {
+            // An agent in a container does not see the engine's folders. But its data is a volume, and its root a layer.
+            vec![self.options.data.clone(), PathBuf::from("/")]
+        } else if self.engine_info.uses_containerd_store {
+            let found = self.layers_folder.get().and_then(Option::as_deref);
+            vec![
+                root.clone(),
+                found.unwrap_or(Path::new(CONTAINERD_FOLDER)).to_owned(),
+            ]
+        } else {
+            vec![root.clone()]
+        };
+        disk::space_of(folders).await
+    }
+
+    /// Finds the folder of containerd's image store, unless that is known.
+    pub(crate) async fn find_layers(&self) {
+        let find = async || self.run_tool(&Tool::Layers, "none").await.map(|tool| tool.value);
+        if self.engine_info.uses_containerd_store
+            && let Err(error) = self.layers_folder.get_or_try_init(find).await
+        {
+            tracing::warn!(%error, "failed to find the folder of containerd; watching {CONTAINERD_FOLDER} until the next start");
         }
-        // The first readable candidate counts.
-        let mut spaces = disk::space_of(candidates).await;
-        spaces.truncate(1);
-        spaces
     }
 }
 

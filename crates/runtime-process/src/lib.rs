@@ -406,7 +406,7 @@ impl Runtime for ProcessRuntime {
 
     async fn disk_space(&self) -> Vec<DiskSpace> {
         let layout = &self.state.engine.layout;
-        disk::space_of(vec![layout.sessions(), layout.temporary_homes(), layout.homes()]).await
+        disk::space_of(vec![layout.temporary_homes(), layout.homes(), layout.sessions()]).await
     }
 
     fn watch(&self) -> BoxStream<'static, RuntimeEvent> {

@@ -273,7 +273,8 @@ pub trait Runtime: Send + Sync + 'static {
         false
     }
 
-    /// Returns the space of the file systems that sessions fill, as far as this process can see them. Must be cheap.
+    /// Returns the space of the file systems that sessions fill, as far as this process can see them. The first one has the temporary
+    /// homes. Must be cheap.
     async fn disk_space(&self) -> Vec<DiskSpace> {
         Vec::new()
     }

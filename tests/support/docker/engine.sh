@@ -8,6 +8,7 @@
 # the internet, and at some private addresses. One of them is the name server.
 # The runtime `runsc` is gVisor, if that is installed.
 # REGENT_TEST_DOCKER_BIN selects a newer engine from download.sh. It keeps images in containerd, the default since Docker 29.
+# With REGENT_TEST_DOCKER_RESOLV_CONF, the engine finds the name server in resolv.conf, and has mounts of its own.
 #
 # All files of the engine are below DIR. The script creates the test images and prints the address of the engine. The
 # engine ends when the script's standard input is closed, and therefore also when the test is killed. Commands on
@@ -72,8 +73,14 @@ start() {
   local flags
   read -ra flags <<< "${REGENT_TEST_DOCKER_FLAGS:---bridge none}"
   [ -z "${REGENT_TEST_DOCKER_BIN-}" ] || flags+=(--feature containerd-snapshotter=true)
-  dockerd --host "$DOCKER_HOST" --data-root "$dir/data" --exec-root "$dir/exec" --pidfile "$dir/pid" \
-    "${flags[@]}" --dns 10.9.0.1 --add-runtime "runsc=$dir/runsc" --group "${REGENT_TEST_DOCKER_GROUP:-docker}" \
+  local dockerd=(dockerd --dns 10.9.0.1)
+  if [ -n "${REGENT_TEST_DOCKER_RESOLV_CONF-}" ]; then
+    echo 'nameserver 10.9.0.1' > "$dir/resolv.conf"
+    # shellcheck disable=SC2016 # The inner shell expands the arguments.
+    dockerd=(unshare --mount sh -c 'mount --bind "$0" /etc/resolv.conf && exec dockerd "$@"' "$dir/resolv.conf")
+  fi
+  "${dockerd[@]}" --host "$DOCKER_HOST" --data-root "$dir/data" --exec-root "$dir/exec" --pidfile "$dir/pid" \
+    "${flags[@]}" --add-runtime "runsc=$dir/runsc" --group "${REGENT_TEST_DOCKER_GROUP:-docker}" \
     --shutdown-timeout 3 < /dev/null >> "$dir/log" 2>&1 &
   pid=$!
   for _ in $(seq 600); do

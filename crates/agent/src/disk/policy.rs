@@ -361,15 +361,15 @@ impl DiskPolicy {
 
     /// Returns the bytes that the trash should give back, so that no shortage begins. For a lack of inodes, that is any one home.
     pub(super) fn bytes_wanted(&self) -> u64 {
-        let wanted = self.spaces.iter().map(|space| {
+        // Erasing homes would not help any other disk.
+        self.spaces.first().map_or(0, |space| {
             let reserve = space.reserve(self.reserve);
             let lacks_files = space.free.files < reserve.files.saturating_mul(TRASH_RESERVES);
             let needed = reserve.bytes.saturating_mul(TRASH_RESERVES);
             needed
                 .saturating_sub(space.free.bytes)
                 .max(u64::from(lacks_files))
-        });
-        wanted.max().unwrap_or(0)
+        })
     }
 
     /// Returns the figures for metrics.

@@ -431,3 +431,28 @@ async fn unreachable_engine_is_reported_with_a_hint() {
         "{error}"
     );
 }
+
+/// Regression: the containerd image store is not in the engine's data folder, and its disk was not watched.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn disk_of_the_layers_is_watched() {
+    let engine = &Engine::start();
+    let info = engine.docker(&["info", "--format", "{{.DockerRootDir}} {{.DriverStatus}}"]);
+    let (root, driver) = info.split_once(' ').unwrap();
+    let has_own_disk = driver.contains("io.containerd.snapshotter");
+    if has_own_disk {
+        engine.control("stop TERM");
+        let script = "cd $0; mv containerd old; mkdir containerd; mount -t tmpfs -o size=3000m disk containerd; cp -aT old containerd";
+        let moved = std::process::Command::new("sh")
+            .args(["-ec", script, root])
+            .status();
+        assert!(moved.unwrap().success());
+        engine.control("start");
+    }
+    let agent = TestAgent::new(engine, "layers");
+    let runtime = agent.open().await;
+    runtime.separate_users().await;
+    let spaces = runtime.disk_space().await;
+    let is_watched = spaces.iter().any(|space| space.size.bytes == 3000 << 20);
+    assert!(!spaces.is_empty() && is_watched == has_own_disk, "{spaces:?}");
+}

@@ -56,6 +56,29 @@ async fn new_container_inherits_no_tracked_connections() {
     }
 }
 
+/// Regression: Docker 28 forwards queries from the machine's namespace, where the filter of the session did not count them.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn queries_for_names_have_a_rate() {
+    let engine = &Engine::start_with_resolv_conf();
+    let agent = TestAgent::new(engine, "queries");
+    let options = DockerOptions {
+        connection_limit: regent_linux::firewall::ConnectionLimit(32.try_into().unwrap()),
+        ..agent.options()
+    };
+    let runtime = agent.open_with(options).await;
+    let spec = spec(&agent.id, "queries-1", SLEEP);
+    runtime.start(&spec).await.unwrap();
+    let began = std::time::Instant::now();
+    let burst = "for _ in $(seq 200); do timeout 2 nslookup -type=a outside.test 2>&1 & done; wait";
+    let answers = shell(&agent, &spec, burst).matches("192.0.2.2").count() as u64;
+    // 32 at once, and one in each second.
+    assert!(
+        (1..=33 + began.elapsed().as_secs()).contains(&answers),
+        "{answers}"
+    );
+}
+
 /// Regression: Docker 20.10 opens its firewall while it creates any network. Users without a filter then reached each other.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]

@@ -99,6 +99,28 @@ async fn missing_image_is_a_permanent_error() {
     }
 }
 
+/// Regression: the containerd image store repeats its last report ten times a second, which counted as progress.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn stalled_download_times_out() {
+    let engine = &Engine::start();
+    let registry = Registry::start(None).await;
+    registry.state.stalls.store(true, Ordering::SeqCst);
+    let agent = TestAgent::new(engine, "stalls");
+    let short_timeout = DockerOptions {
+        pull_timeout: Duration::from_secs(2),
+        ..agent.options()
+    };
+    let runtime = agent.open_with(short_timeout).await;
+    let spec = StartSpec {
+        image: Some(registry.image()),
+        ..spec(&agent.id, "stalls-1", SLEEP)
+    };
+    let ended = tokio::time::timeout(Duration::from_mins(2), runtime.start(&spec)).await;
+    let error = ended.unwrap().unwrap_err();
+    assert!(error.to_string().contains("no progress within 2 s"), "{error}");
+}
+
 /// If another replica takes over during the pull, the start must create nothing.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and Docker"]

@@ -33,6 +33,8 @@ pub(crate) struct RegistryState {
     pub(crate) silent: AtomicBool,
     /// Whether the layer arrives in small parts, at 400 KiB per second. The containerd image store reports only whole MiB.
     pub(crate) slow: AtomicBool,
+    /// Whether the layer stops after its first 4 MiB.
+    pub(crate) stalls: AtomicBool,
     /// Number of manifest requests received.
     pub(crate) manifests: AtomicUsize,
 }
@@ -65,6 +67,7 @@ impl Registry {
             failures: AtomicUsize::new(0),
             silent: AtomicBool::new(false),
             slow: AtomicBool::new(false),
+            stalls: AtomicBool::new(false),
             manifests: AtomicUsize::new(0),
         });
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -158,12 +161,17 @@ async fn get_blob(State(state): State<Arc<RegistryState>>, Path(name): Path<Stri
                 .chunks(4096)
                 .map(|part| (part.to_vec(), state.clone()))
                 .collect();
-            let paced = stream::iter(parts).then(async |(part, state)| {
-                if state.slow.load(Ordering::SeqCst) {
-                    tokio::time::sleep(Duration::from_millis(10)).await;
-                }
-                Ok::<_, std::io::Error>(part)
-            });
+            let paced = stream::iter(parts)
+                .enumerate()
+                .then(async |(number, (part, state))| {
+                    if number == 1024 && state.stalls.load(Ordering::SeqCst) {
+                        std::future::pending::<()>().await;
+                    }
+                    if state.slow.load(Ordering::SeqCst) {
+                        tokio::time::sleep(Duration::from_millis(10)).await;
+                    }
+                    Ok::<_, std::io::Error>(part)
+                });
             Body::from_stream(paced).into_response()
         }
         name if name == digest(&state.config) => state.config.clone().into_response(),

@@ -358,3 +358,28 @@ async fn volumes_are_mounted_and_removed() {
     assert!(refused.to_string().contains("protected"), "{refused}");
     assert_eq!(agent.leftovers("mounts-1"), Vec::<String>::new());
 }
+
+/// Regression: the engine marks a container once any of its processes was killed for memory, and that was taken for the cause.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn exit_after_a_child_ran_out_of_memory_keeps_its_code() {
+    let engine = &Engine::start();
+    let agent = TestAgent::new(engine, "survivor");
+    let runtime = agent.open().await;
+    let mut events = runtime.watch();
+    let script = "tail /dev/zero; until [ -e /tmp/end ]; do sleep 0.1; done; exit 1";
+    let survivor = StartSpec {
+        memory_bytes: Some(64 << 20),
+        ..spec(&agent.id, "survivor-1", script)
+    };
+    runtime.start(&survivor).await.unwrap();
+    next_out_of_memory(&mut events).await;
+    engine.docker(&[
+        "exec",
+        "--detach",
+        &agent.container("survivor-1"),
+        "touch",
+        "/tmp/end",
+    ]);
+    assert_eq!(next_exit(&mut events).await.1, Exit::Code(1));
+}

@@ -8,7 +8,7 @@ use regent_harness::eventually;
 use regent_runtime::Runtime as _;
 use regent_runtime::saves::{Access, HelperSpec, HomeAccess as _};
 
-use crate::agent::{PAGE, TestAgent, page, stop, with_port};
+use crate::agent::{PAGE, TestAgent, page, spec, stop, with_port};
 use crate::networks::of_user;
 
 /// The engine's default address pools end after about 30 networks.
@@ -70,4 +70,28 @@ async fn abandoned_helpers_are_removed() {
     assert!(all().contains(&running));
     next.clean_up(spec.token).await.unwrap();
     assert_eq!(all(), foreign);
+}
+
+/// Regression: the gate gave up after two minutes, and the session failed with code 126.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "minutes: tests/suites/run.sh engines"]
+async fn interrupted_start_is_completed_after_a_long_outage() {
+    let engine = Engine::start();
+    let agent = TestAgent::new(&engine, "patient");
+    let runtime = agent.open().await;
+    let spec = with_port(spec(&agent.id, "patient-1", PAGE), 8080);
+    runtime.start(&spec).await.unwrap();
+    let id = agent.container("patient-1");
+    runtime.hibernate(&spec.session_ref()).await.unwrap();
+    engine.docker(&["network", "disconnect", &agent.networks()[0], &id]);
+    engine.docker(&["network", "connect", "none", &id]);
+    engine.docker(&["start", &id]);
+    // The length of the outage is the fault.
+    tokio::time::sleep(std::time::Duration::from_secs(130)).await;
+    runtime.take_over(spec.token).await.unwrap();
+    let serves = async || {
+        let page = engine.docker_output(&["exec", &id, "wget", "-q", "-O", "-", "http://127.0.0.1:8080/"]);
+        page.status.success().then_some(())
+    };
+    eventually("the page", serves).await;
 }

@@ -47,6 +47,11 @@ impl Engine {
         Self::launch(Command::new(SCRIPT).env("REGENT_TEST_DOCKER_FLAGS", flags))
     }
 
+    /// Starts an engine that inherits its name server from the machine, and not from `--dns`.
+    pub fn start_with_resolv_conf() -> Self {
+        Self::launch(Command::new(SCRIPT).env("REGENT_TEST_DOCKER_RESOLV_CONF", "1"))
+    }
+
     /// Starts an engine on a host of a network, and moves the test there.
     pub fn start_on(network: &Network, host: usize) -> Self {
         // `ip netns exec` would hide the control groups.
