@@ -54,6 +54,7 @@ suite_kubernetes() {
 
 suite_helm() {
   use_tools helm
+  use_tools saves
   tests/suites/helm/render.sh
   [ -n "${REGENT_TEST_BINARY-}" ] || build
   REGENT_TEST_BINARY=$(realpath "${REGENT_TEST_BINARY:-target/debug/regent}")
@@ -84,6 +85,7 @@ suite_docker_new() {
 }
 
 suite_engines() {
+  use_tools saves
   # Each test runs a whole deployment.
   run_tests 2 'test(/^suites::engines::/) or binary(docker) and test(/^suites::/)'
 }

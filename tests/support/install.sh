@@ -62,6 +62,7 @@ install_tools() {
       manifest=clients/python/pyproject.toml from_pip --editable clients/python
       ;;
     engines)
+      install_tools saves
       from_apt bsdutils bubblewrap busybox-static docker-compose docker.io iproute2 iptables procps python3 slirp4netns \
         systemd util-linux
       ;;
@@ -78,6 +79,7 @@ install_tools() {
       ;;
     helm)
       install_tools cluster
+      install_tools saves
       from_apt binutils docker.io prometheus python3-yaml util-linux
       from_conda coredns kubernetes-helm=4
       ;;
@@ -111,7 +113,8 @@ install_tools() {
       ;;
     saves)
       from_apt bubblewrap busybox-static docker.io iproute2 iptables python3 restic slirp4netns util-linux
-      from_conda garage=2
+      from_apt curl strace
+      from_conda garage=2 minio-server
       ;;
     set_up)
       from_apt ansible-core bubblewrap chromium curl docker.io e2fsprogs iproute2 iptables jq libfaketime libnss3-tools \

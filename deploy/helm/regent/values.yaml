@@ -8,7 +8,7 @@ image:
   # Names of Secrets with registry credentials. Sessions do not use them.
   pullSecrets: []
 
-# Image with curl and BusyBox for the Jobs that store Secrets. They read the key of the CA and the admin token.
+# Image with curl and BusyBox for the Jobs that store Secrets and update the nodes. Some read the key of the CA and the admin token.
 jobImage: quay.io/curl/curl:8.11.1
 
 nodes:

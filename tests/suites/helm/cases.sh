@@ -21,6 +21,7 @@ patience=300
 
 main() {
   [ $# != 0 ] || set -- records_contain_no_secret upgrade_keeps_writes_and_secrets lost_pod_keeps_writes \
+    update_waits_for_a_lost_node bad_update_takes_one_node_and_is_repaired former_chart_is_upgraded home_returns_from_a_bucket \
     sessions_are_confined number_of_nodes_cannot_change backups_reach_another_volume nodes_use_new_keys_and_names \
     second_release_uses_existing_secrets plain_manifests_keep_their_secrets reinstall_keeps_the_cluster \
     new_agent_id_gets_a_token each_node_is_replaced_alone uninstall_keeps_only_data
@@ -65,7 +66,7 @@ records_contain_no_secret() {
   equal "$(grep -cF -f encoded -e 'PRIVATE KEY' -e "$REGENT_TOKEN" record.json)" 0
 }
 
-# Starts from the former version. A partition of the StatefulSet holds the last node back.
+# Starts from the former version. A disruption budget holds the last node back.
 upgrade_keeps_writes_and_secrets() {
   local before holder token
   before=$(secrets)
@@ -73,11 +74,11 @@ upgrade_keeps_writes_and_secrets() {
   holder=$!
   token=$(eventually regent lease get job -o json | jq -e .token)
 
-  keep_old_nodes 1
+  kubectl create poddisruptionbudget hold --selector "statefulset.kubernetes.io/pod-name=$name-0" --min-available 1
   under_load roll_out new old new new
   eventually refuses 'an older version or are down: node 1' use_new_level
   under_load roll_out old old old old
-  keep_old_nodes 0
+  kubectl delete poddisruptionbudget hold
   under_load roll_out new new new new
   equal "$(secrets)" "$before"
   session_survived
@@ -94,14 +95,105 @@ upgrade_keeps_writes_and_secrets() {
   regent session delete keyed --wait > /dev/null
 }
 
-keep_old_nodes() { kubectl patch statefulset "$name" -p "spec: {updateStrategy: {rollingUpdate: {partition: $1}}}"; }
 use_new_level() { regent cluster default-quota --sessions 1000; }
 
 # roll_out TAG TAG-OF-EACH-NODE...
 roll_out() {
-  chart upgrade demo --set "image.tag=$1"
-  equal "$(kubectl get pods -l "app.kubernetes.io/name=$name" -o jsonpath='{..spec.containers[*].image}')" \
-    "regent:$2 regent:$3 regent:$4"
+  if [ "$1" = "$2" ]; then chart upgrade demo --set "image.tag=$1"; else begin_upgrade --set "image.tag=$1"; fi
+  eventually nodes_have '{..spec.containers[*].image}' "regent:$2 regent:$3 regent:$4"
+  eventually budget_allows_an_eviction
+}
+
+# Regression: the last pod was replaced while the first one was down.
+update_waits_for_a_lost_node() {
+  local before data
+  before=$(uids pod "$name-1" "$name-2")
+  # A node refuses to start if others can read its data.
+  data=$(kubectl get pv "$(kubectl get pvc "data-$name-0" -o jsonpath='{.spec.volumeName}')" -o jsonpath='{.spec.local.path}')/node
+  chmod o+rx "$data"
+  kubectl delete pod "$name-0"
+  eventually has_restarted "$name-0"
+
+  under_load await_stalled_update "$name-0" --set nodes.podLabels.step=lost
+  equal "$(uids pod "$name-1" "$name-2")" "$before"
+  chmod o-rx "$data"
+  kubectl delete pod "$name-0"
+  under_load eventually nodes_have '{..labels.step}' 'lost lost lost'
+  eventually budget_allows_an_eviction
+}
+
+bad_update_takes_one_node_and_is_repaired() {
+  local before
+  before=$(uids pod "$name-0" "$name-1")
+  under_load await_stalled_update "$name-2" --set 'nodes.extraArgs={--no-such-flag}'
+  under_load helm rollback demo --wait --timeout "${patience}s"
+  equal "$(uids pod "$name-0" "$name-1")" "$before"
+  is_ready "$name-2"
+}
+
+# Its StatefulSet has the defaults of a rolling update, which no manifest names.
+former_chart_is_upgraded() {
+  local before values=(--values "$root/tests/suites/helm/values.yaml" --values machine.yaml --wait --timeout "${patience}s")
+  values+=(--set 'nodes.replicas=1,agent.enabled=false,ingress.enabled=false,nodes.env=null')
+  git -C "$root" archive "$(sed -n 's/^former=//p' "$root/tests/suites/upgrade/build_former.sh")" deploy | tar -x
+  helm install former deploy/helm/regent "${values[@]}" --set image.tag=old > /dev/null
+  before=$(uids pod former-regent-0)
+  helm upgrade former "$root/deploy/helm/regent" "${values[@]}" > /dev/null
+  [ "$(uids pod former-regent-0)" != "$before" ] || fail "the node was not replaced"
+  is_ready former-regent-0
+  helm uninstall former > /dev/null
+  kubectl delete pvc,secret,configmap -l app.kubernetes.io/name=former-regent --timeout "${patience}s"
+}
+
+# await_stalled_update POD OPTIONS...: changes the values, and waits until the successor of this pod has failed.
+await_stalled_update() {
+  begin_upgrade "${@:2}"
+  eventually is_current "$1"
+  eventually has_restarted "$1"
+  kubectl logs -l "app.kubernetes.io/name=$name-update" --ignore-errors | grep "waiting for these pods to be ready: $1[.]"
+}
+
+# Starts an upgrade that cannot complete. Its Job goes on.
+begin_upgrade() { refuses 'post-upgrade hooks failed' helm upgrade demo "$root/deploy/helm/regent" --reuse-values --timeout 30s "$@"; }
+nodes_have() { equal "$(kubectl get pods -l "app.kubernetes.io/name=$name" -o "jsonpath=$1")" "$2"; }
+has_restarted() { [ "$(kubectl get pod "$1" -o jsonpath='{..restartCount}')" -ge 1 ]; }
+is_current() {
+  equal "$(kubectl get pod "$1" -o jsonpath='{..labels.controller-revision-hash}')" "$(kubectl get statefulset "$name" -o jsonpath='{..updateRevision}')"
+}
+
+# Pods have no saves, so the agents run on this machine.
+home_returns_from_a_bucket() (
+  trap 'jobs -p | xargs -r kill; wait' EXIT
+  "$root/tests/support/garage.sh" garage "$HOST_ADDRESS:3900" "$HOST_ADDRESS:3901" > garage.log 2>&1 &
+  eventually test -e garage/bucket.env
+  kubectl create secret generic bucket --from-env-file garage/bucket.env
+  chart install bucket --set agent.enabled=false,ingress.enabled=false,nodes.homeStore=s3://homes,nodes.envSecret=bucket,nodes.env=null
+  connect bucket-regent bucket-regent-cluster
+  echo '{"metadata": {"name": "idle"}, "spec": {"command": ["sleep", "1000"]}}' > idle.json
+  eventually regent template apply -f idle.json
+  start_agent first
+  regent session create idle --name writer --home work --queue --wait > /dev/null
+  regent session exec writer -- sh -c 'echo kept > ~/note'
+  regent home snapshot work first
+  regent session delete writer --wait > /dev/null
+  kill -KILL $!
+  rm -rf agent-first
+  eventually regent agent lost first
+
+  start_agent second
+  regent session create idle --name reader --home work --queue --wait > /dev/null
+  equal "$(regent session exec reader -- sh -c 'cat ~/note')" kept
+  regent session delete reader --wait > /dev/null
+  helm uninstall bucket > /dev/null
+  kubectl delete secret bucket
+  kubectl delete pvc,secret,configmap -l app.kubernetes.io/name=bucket-regent --timeout "${patience}s"
+)
+
+start_agent() {
+  (umask 077; regent agent token "$1" > "$1.token")
+  # shellcheck disable=SC2016 # The inner shell expands the arguments.
+  env -u REGENT_TOKEN -u REGENT_URL unshare --mount bash -c 'mount --bind "$0" /etc/hosts && exec regent "$@"' "$hosts" \
+    agent run --agent-id "$1" --data "$PWD/agent-$1" --servers "$REGENT_URL" --token-file "$1.token" --isolation none > "$1.log" 2>&1 &
 }
 
 lost_pod_keeps_writes() {

@@ -1,4 +1,4 @@
-# A majority of the nodes must run, so `kubectl drain` evicts one node at a time.
+# A majority of the nodes must run, so updates and `kubectl drain` evict one node at a time.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -80,6 +80,8 @@ metadata:
 spec:
   replicas: {{ len $nodes }}
   serviceName: {{ $name }}
-  # The first start needs all nodes at the same time. Updates still replace one pod after the other.
+  # The first start needs all nodes at the same time.
   podManagementPolicy: Parallel
+  # With that policy, a rolling update would delete a pod while another one is down. The Job `{{ $name }}-update` replaces them.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   {{- include "regent.node" . | nindent 2 }}
