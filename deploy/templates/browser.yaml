@@ -16,6 +16,8 @@ spec:
   restart: on-failure
   hibernate: pause
   stopTimeout: 30s
+  env:
+    - {name: PATH, value: "$(HOME)/.local/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
   command: [bash, -ec]
   args:
     - |

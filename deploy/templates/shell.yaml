@@ -16,6 +16,8 @@ spec:
   saveExclude: [/.cache/pip, /.cache/uv, /.cache/yarn, /.cache/go-build, /.cache/chromium, /.cache/mozilla, /.npm/_cacache, /.cargo/registry]
   onHostLost: restore
   hibernate: pause
+  env:
+    - {name: PATH, value: "$(HOME)/.local/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
   command: [sleep, infinity]
   defaultResources: {disk: 10Gi}
   sizes:

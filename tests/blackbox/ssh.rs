@@ -136,6 +136,8 @@ END
         expected=$(h=plain timeout 60 bash -c "$use")
         [ "$(h=s.regent timeout 60 bash -c "$use")" = "$expected" -a -n "$expected" ]
     done
+    # Regression: the socket of the first connection stayed, and the second could not listen.
+    for _ in 1 2; do ssh -o ExitOnForwardFailure=yes -R /tmp/again.sock:127.0.0.1:1 s.regent true; done
     ssh s.regent 'echo export EDITOR=ed > .profile'
     [ "$(echo 'echo $EDITOR' | ssh -T s.regent)" = ed ]
 "#;

@@ -13,6 +13,8 @@ use crate::saves::{
     apply, drop_store, exported, files_follow, on_host, restic_restores, runs_on, start, wait_for,
 };
 
+const KEEPS_VERSIONS: &str = "store_keeps_versions";
+
 /// Moves money between 2,000 accounts for ever. Each start first records their sum.
 const TRANSFERS: &str = "
 import random, sqlite3
@@ -33,41 +35,27 @@ async fn bucket_is_a_store() {
     let (address, key, secret) = (free_address(), format!("GK{}", "1".repeat(24)), "2".repeat(64));
     let endpoint = format!("http://{address}");
     let env = [
-        ("AWS_ENDPOINT", &*endpoint),
+        // Regression: the address for restic was the general one, although this one takes precedence.
+        ("AWS_ENDPOINT_URL_S3", &*endpoint),
+        ("AWS_ENDPOINT", "http://127.0.0.1:1"),
         ("AWS_ALLOW_HTTP", "true"),
         ("AWS_ACCESS_KEY_ID", &key),
         ("AWS_SECRET_ACCESS_KEY", &secret),
     ];
     let mut dev = Dev::start_with_env(&["--nodes", "1", "--agents", "2", "--host-timeout", "5s"], &env);
-    let (folder, rpc) = (dev.path().display().to_string(), free_address());
-    let config = format!(
-        "metadata_dir = '{folder}/meta'\ndata_dir = '{folder}/blocks'\ndb_engine = 'sqlite'\nreplication_factor = 1\n\
-         rpc_bind_addr = '{rpc}'\nrpc_public_addr = '{rpc}'\nrpc_secret = '{secret}'\n\
-         [s3_api]\ns3_region = 'us-east-1'\napi_bind_addr = '{address}'\n"
-    );
-    let garage = format!("garage -c {}", dev.write_secret("garage.toml", &config).display());
-    dev.spawn(
-        "garage",
-        &format!("{garage} server")
-            .split(' ')
-            .map(str::to_owned)
-            .collect::<Vec<_>>(),
-    );
-    eventually("Garage", async || {
-        on_host(&dev, &format!("{garage} status || true"))
-            .contains("HEALTHY")
-            .then_some(())
+    let folder = dev.path().join("garage");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/support/garage.sh");
+    let command = [
+        script.to_owned(),
+        folder.display().to_string(),
+        address.to_string(),
+        free_address().to_string(),
+    ];
+    dev.spawn("garage", &command);
+    eventually("the bucket", async || {
+        folder.join("bucket.env").exists().then_some(())
     })
     .await;
-    for command in [
-        format!("layout assign -z z -c 1G $({garage} node id -q | cut -d@ -f1)"),
-        "layout apply --version 1".to_owned(),
-        "bucket create homes".to_owned(),
-        format!("key import --yes -n regent {key} {secret}"),
-        format!("bucket allow --read --write homes --key {key}"),
-    ] {
-        on_host(&dev, &format!("{garage} {command}"));
-    }
     set(
         &mut dev.file.nodes[0].command,
         "--home-store",
@@ -76,6 +64,8 @@ async fn bucket_is_a_store() {
     restart_with_other_store(&mut dev).await;
     apply(&dev, json!({})).await;
     files_follow(&mut dev, [0, 1]).await;
+    // Garage gives each file a version, but keeps no deleted one.
+    assert!(!run(&dev, "cluster status -o json").contains(KEEPS_VERSIONS));
     assert_eq!(on_host(&dev, "ls home-store"), "regent-store-id\n");
     let exports = env.map(|(name, value)| format!("export {name}={value}\n"));
     dev.write_secret("bucket.env", &exports.concat());
@@ -87,6 +77,61 @@ async fn bucket_is_a_store() {
         dev,
         &format!("export AWS_ACCESS_KEY_ID={key} AWS_SECRET_ACCESS_KEY={secret}"),
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MinIO and curl"]
+async fn status_names_a_bucket_that_keeps_erased_files() {
+    require_programs(&["minio", "curl"]);
+    let address = free_address();
+    let endpoint = format!("http://{address}");
+    let env = [
+        ("AWS_ENDPOINT", &*endpoint),
+        ("AWS_ALLOW_HTTP", "true"),
+        ("AWS_ACCESS_KEY_ID", "minioadmin"),
+        ("AWS_SECRET_ACCESS_KEY", "minioadmin"),
+    ];
+    let mut dev = Dev::start_with_env(&["--nodes", "1"], &env);
+    let server = format!(
+        "env MINIO_UPDATE=off MINIO_BROWSER=off minio server --address {address} {}/minio",
+        dev.path().display()
+    );
+    dev.spawn("minio", &server.split(' ').map(str::to_owned).collect::<Vec<_>>());
+    let put = "curl -fsS --noproxy '*' --retry 60 --retry-delay 1 --retry-all-errors --aws-sigv4 aws:amz:us-east-1:s3 \
+               --user minioadmin:minioadmin -H x-amz-content-sha256:UNSIGNED-PAYLOAD -X PUT";
+    let versioning = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    on_host(
+        &dev,
+        &format!("{put} {endpoint}/homes; {put} {endpoint}/homes?versioning= -d '{versioning}'"),
+    );
+    set(&mut dev.file.nodes[0].command, "--home-store", "s3://homes");
+    restart_with_other_store(&mut dev).await;
+    wait_for(&dev, "cluster", |cluster| {
+        cluster.to_string().contains(KEEPS_VERSIONS)
+    })
+    .await;
+}
+
+/// Regression: the error spoke of a rename.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs strace"]
+async fn status_names_a_folder_without_hard_links() {
+    require_programs(&["strace"]);
+    let mut dev = Dev::start_with(&["--nodes", "1"]);
+    let folder = dev.path().join("no-links").display().to_string();
+    let mut command = dev.file.nodes[0].command.clone();
+    set(&mut command, "--home-store", &folder);
+    let strace = "strace -D -f --seccomp-bpf -o /dev/null -e trace=linkat -e inject=linkat:error=EPERM";
+    command.splice(..0, strace.split(' ').map(str::to_owned));
+    drop_store(&mut dev, 0).await;
+    dev.file.nodes[0].command = command;
+    dev.kill_node(0);
+    dev.restart_node(0);
+    eventually("the node", async || dev.client().readyz().await.ok()).await;
+    wait_for(&dev, "cluster", |cluster| {
+        cluster.to_string().contains("has no hard links")
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -50,8 +50,17 @@ impl Client {
     pub async fn begin_device_login(&self, provider: &ProviderName) -> Result<DeviceLogin, Error> {
         let body = BeginDeviceLogin {
             provider: provider.clone(),
+            skip_offline_access: false,
         };
-        self.fetch(sign_in(["auth", "device"], &body)).await
+        self.begin_device_login_with(&body).await
+    }
+
+    /// Like [`Client::begin_device_login`], with all options.
+    ///
+    /// # Errors
+    /// The same.
+    pub async fn begin_device_login_with(&self, body: &BeginDeviceLogin) -> Result<DeviceLogin, Error> {
+        self.fetch(sign_in(["auth", "device"], body)).await
     }
 
     /// Asks once whether the user has confirmed the sign-in.

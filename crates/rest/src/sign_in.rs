@@ -170,7 +170,7 @@ pub(super) async fn begin_device(_: NoQuery, request: Anonymous<api::BeginDevice
         ids::secret_hash(&format!("device {:?}", request.address)),
         Instant::now(),
     )?;
-    let login = oidc::begin_device(&provider).await?;
+    let login = oidc::begin_device(&provider, &request.body).await?;
     Ok(response::json(
         StatusCode::OK,
         sign_in.api.node().view().revision,
@@ -181,6 +181,7 @@ pub(super) async fn begin_device(_: NoQuery, request: Anonymous<api::BeginDevice
 /// Poll a sign-in for a device
 ///
 /// Returns an API token that is valid for one day. Answers 401 if the user has denied the sign-in, or if it has expired.
+/// After an error with `offlineAccessDenied`, begin again with `skipOfflineAccess`.
 #[utoipa::path(post, path = "/api/v1/auth/device/token", tag = "auth", operation_id = "pollDeviceLogin",
     request_body = api::PollDeviceLogin, security(()),
     responses((status = 200, description = "The login succeeded", body = LoginResponse),

@@ -5,6 +5,7 @@
 //!
 //! Invariant: a file is complete and durable before its write succeeds. Only a repair replaces it, by one with the listed hash.
 
+mod bucket;
 mod sharing;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -27,6 +28,7 @@ use regent_state::record::{Disk, Store};
 use regent_types::id::{FileHash, FileName};
 use regent_types::save::list::FileList;
 use regent_types::{NodeId, RepositoryId, StoreId};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
@@ -35,7 +37,7 @@ use tokio::time::Instant;
 pub const ID_FILE: &str = "regent-store-id";
 /// File with which an operator confirms that an empty folder replaces a lost store.
 const NEW_DISK_FILE: &str = "new-disk";
-/// File with which a store that has failed shows that it takes writes again.
+/// File with which a node tries its store.
 const PROBE_FILE: &str = "regent-store-probe";
 /// Folder in which the members that have the same id of a store leave their marks.
 const MARKS_FOLDER: &str = "regent-store-members";
@@ -137,47 +139,9 @@ impl HomeStore {
             return Err("write a bucket as s3://BUCKET/PREFIX".into());
         }
         let (objects, folder, location): (Arc<dyn ObjectStore>, _, _) = match setting.split_once("://") {
-            #[cfg(feature = "s3")]
             Some(("s3", path)) => {
-                use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-                let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-                // Agents repeat a request that has failed.
-                let retries = object_store::RetryConfig {
-                    max_retries: 2,
-                    ..Default::default()
-                };
-                let mut builder = AmazonS3Builder::from_env()
-                    .with_url(format!("s3://{bucket}"))
-                    .with_retry(retries);
-                for key in [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint] {
-                    match builder.get_config_value(&key) {
-                        Some(address) if address.is_empty() => {
-                            return Err("the variable with the endpoint is empty; set or remove it".into());
-                        }
-                        Some(address) => {
-                            builder = builder.with_config(key, regent_dial::with_scheme(&address));
-                        }
-                        None => {}
-                    }
-                }
-                let endpoint = builder.get_config_value(&AmazonS3ConfigKey::Endpoint);
-                let endpoint = endpoint
-                    .as_deref()
-                    .unwrap_or("s3.amazonaws.com")
-                    .trim_end_matches('/');
-                let objects = object_store::prefix::PrefixStore::new(builder.build()?, Path::parse(prefix)?);
-                (
-                    Arc::new(objects),
-                    None,
-                    format!("s3:{endpoint}/{}", path.trim_end_matches('/')),
-                )
-            }
-            #[cfg(not(feature = "s3"))]
-            Some(("s3", _)) => {
-                return Err(
-                    "this program was built without S3; build it with `--profile dist --features full`"
-                        .into(),
-                );
+                let (objects, location) = bucket::open(path)?;
+                (objects, None, location)
             }
             Some(_) => return Err("expected a directory or s3://BUCKET/PREFIX".into()),
             None => {
@@ -266,7 +230,9 @@ impl HomeStore {
         *self.id.lock() = Some(id.clone());
         // A disk that has become read-only needs a successor, too.
         if self.has_failed_write.load(Ordering::Relaxed) && !self.is_full(0).await {
-            let written = self.objects.put(&PROBE_FILE.into(), "\n".into()).await;
+            // An old one would count as added. Most of the time there is none.
+            let _ = self.objects.delete(&PROBE_FILE.into()).await;
+            let written = self.add(&PROBE_FILE.into(), "\n".into()).await;
             written.map_err(|error| error.to_string())?;
             self.has_failed_write.store(false, Ordering::Relaxed);
         }
@@ -537,9 +503,22 @@ impl HomeStore {
         };
         match added {
             Ok(()) | Err(object_store::Error::AlreadyExists { .. }) => Ok(()),
+            Err(error) if self.folder.is_some() && is_refused_link(&error) => {
+                Err(object_store::Error::Generic {
+                    store: "folder",
+                    source: "its file system has no hard links; use another one, or a bucket".into(),
+                })
+            }
             Err(error) => Err(error),
         }
     }
+}
+
+/// Returns true for the errors with which link(2) says that a file system has no hard links. A folder adds each file as one.
+fn is_refused_link(error: &object_store::Error) -> bool {
+    let mut causes = std::iter::successors(Some::<&dyn std::error::Error>(error), |error| error.source());
+    let errno = causes.find_map(|cause| Errno::from_io_error(cause.downcast_ref()?));
+    matches!(errno, Some(Errno::PERM | Errno::OPNOTSUPP | Errno::NOSYS))
 }
 
 fn path_of(repository: &RepositoryId, name: &FileName) -> Path {

@@ -28,6 +28,8 @@ const FOLDER_INTERVAL: Duration = Duration::from_secs(2);
 const BUCKET_INTERVAL: Duration = Duration::from_secs(15);
 /// Interval of the search for unknown and missing repositories. It lists one folder.
 const LIST_INTERVAL: Duration = Duration::from_secs(45);
+/// Interval at which a bucket is asked whether it keeps deleted files. If it does, each time leaves one byte in it.
+const PROBE_INTERVAL: Duration = Duration::from_hours(24);
 /// Timeout of a check, also on a disk that hangs.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time after which a store that fails counts as offline. Homes without another mirror are then uploaded again.
@@ -48,6 +50,7 @@ pub async fn run(cluster: ClusterHandle, store: Option<Arc<HomeStore>>, problems
         problems,
         failing_since: BTreeMap::new(),
         next_list: Instant::now(),
+        next_probe: Instant::now(),
     };
     let mut applied = cluster.node().applied();
     while cluster.node().view().state.member(&cluster.id()).is_none() && applied.changed().await.is_ok() {}
@@ -80,6 +83,7 @@ struct Watch<'a> {
     problems: NodeProblems,
     failing_since: BTreeMap<NodeId, Instant>,
     next_list: Instant,
+    next_probe: Instant,
 }
 
 impl Watch<'_> {
@@ -122,6 +126,9 @@ impl Watch<'_> {
             .await;
             self.problems.set(ProblemCode::StoreCopied, copy.ok().flatten());
         }
+        if let Some(bucket) = store.filter(|store| store.folder.is_none()) {
+            self.look_for_versions(bucket, &view.state).await;
+        }
         let leads = status.leader == Some(node.id());
         for member in status.members.iter().filter(|member| member.id != node.id()) {
             if self.fails_for_long(member.id, !member.reachable)
@@ -142,6 +149,28 @@ impl Watch<'_> {
         if leads {
             self.review(&view.state).await;
         }
+    }
+
+    /// Reports a bucket in which erased homes stay. Regent deletes no versions, because they may be a protection against its own nodes.
+    async fn look_for_versions(&mut self, bucket: &HomeStore, state: &State) {
+        if bucket.maintained_by(state, self.cluster.id()).is_none() {
+            self.next_probe = Instant::now();
+            return self.problems.set(ProblemCode::StoreKeepsVersions, None);
+        }
+        if Instant::now() < self.next_probe {
+            return;
+        }
+        // The next pass repeats it, and reports a store that fails.
+        let Ok(Ok(keeps_versions)) = timeout(CHECK_TIMEOUT, bucket.keeps_deleted_files()).await else {
+            return;
+        };
+        self.next_probe = Instant::now() + PROBE_INTERVAL;
+        let message = format!(
+            "erased homes stay in {}, because the bucket keeps versions",
+            bucket.location
+        );
+        self.problems
+            .set(ProblemCode::StoreKeepsVersions, keeps_versions.then_some(message));
     }
 
     /// Describes another member whose folder has the same id, but is not this folder. The log would take the two for one store.

@@ -7,7 +7,9 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use regent_node::api::error::{ApiError, Result};
 use regent_types::problem::quoted;
-use regent_types::provider::{DeviceLogin, DeviceLoginPending, FinishOidcLogin, OidcLogin};
+use regent_types::provider::{
+    BeginDeviceLogin, DeviceLogin, DeviceLoginPending, FinishOidcLogin, OFFLINE_ACCESS_DENIED, OidcLogin,
+};
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
@@ -24,7 +26,7 @@ const SCOPES: [&str; 3] = ["profile", "email", "groups"];
 const OFFLINE_SCOPE: &str = "offline_access";
 /// Seconds between two polls if the provider names no interval, as in RFC 8628.
 const POLL_INTERVAL_SECONDS: u64 = 5;
-/// Time between two polls after the provider has asked to slow down.
+/// Least time between two polls after the provider has asked to slow down.
 const SLOW_POLL_INTERVAL_MS: u64 = 15_000;
 /// Characters of a provider's error that users see. Those of Entra ID end with the ids that its support asks for.
 const MAX_ERROR_CHARS: usize = 600;
@@ -88,7 +90,7 @@ pub async fn finish(provider: &Provider, flow: &FinishOidcLogin, now: u64) -> Re
 }
 
 /// Asks the provider for the codes of a device flow.
-pub async fn begin_device(provider: &Provider) -> Result<DeviceLogin> {
+pub async fn begin_device(provider: &Provider, request: &BeginDeviceLogin) -> Result<DeviceLogin> {
     let client_id = device_client(provider)?.id;
     let discovery = discover(provider).await?;
     let endpoint = "device_authorization_endpoint";
@@ -100,7 +102,8 @@ pub async fn begin_device(provider: &Provider) -> Result<DeviceLogin> {
     }
     let scope = scope(provider, &discovery);
     let mut answer = Value::Null;
-    if provider.spec.scopes.is_none() && lists(&discovery["scopes_supported"], OFFLINE_SCOPE) != Some(false) {
+    let may_add_scope = provider.spec.scopes.is_none() && !request.skip_offline_access;
+    if may_add_scope && lists(&discovery["scopes_supported"], OFFLINE_SCOPE) != Some(false) {
         let offline = format!("{scope} {OFFLINE_SCOPE}");
         answer = post_for_device(
             provider,
@@ -170,6 +173,11 @@ pub async fn poll_device(provider: &Provider, device_code: &str) -> Result<Devic
     let interval_ms = match answer["error"].as_str() {
         Some("authorization_pending") => None,
         Some("slow_down") => Some(SLOW_POLL_INTERVAL_MS),
+        // Keycloak checks the role `offline_access` only now.
+        Some("not_allowed" | "invalid_scope") if provider.spec.scopes.is_none() => {
+            let problem = refusal(provider, &answer)?.problem().clone();
+            return Err(problem.with(OFFLINE_ACCESS_DENIED, true).into());
+        }
         _ => {
             let claims = id_token(provider, device_client(provider)?, &answer).await?;
             // Not an outage, after which clients would poll again with the used code.
@@ -282,9 +290,15 @@ async fn with_userinfo(provider: &Provider, claims: Value, answer: &Value) -> Re
 }
 
 fn check_error(provider: &Provider, answer: &Value) -> Result<()> {
-    let Some(error) = answer["error"].as_str() else {
-        return Ok(());
-    };
+    if answer["error"].is_string() {
+        return Err(refusal(provider, answer)?);
+    }
+    Ok(())
+}
+
+/// Converts an answer with an error.
+fn refusal(provider: &Provider, answer: &Value) -> Result<ApiError> {
+    let error = answer["error"].as_str().unwrap_or_default();
     let mut text = answer["error_description"]
         .as_str()
         .map_or(error.to_owned(), |why| format!("{error}: {why}"));
@@ -300,7 +314,7 @@ fn check_error(provider: &Provider, answer: &Value) -> Result<()> {
         }
     }
     let text: String = text.chars().take(MAX_ERROR_CHARS).collect();
-    Err(refused(format!(
+    Ok(refused(format!(
         "provider {} refused the sign-in: {text:?}",
         provider.name
     )))

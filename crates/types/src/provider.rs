@@ -269,12 +269,19 @@ pub struct FinishOidcLogin {
     pub code: String,
 }
 
+/// Member of the error of a poll, if the provider may admit the user without the scope `offline_access`.
+pub const OFFLINE_ACCESS_DENIED: &str = "offlineAccessDenied";
+
 /// Body of `POST /auth/device`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(rename_all = "camelCase")]
 pub struct BeginDeviceLogin {
     /// Name of the provider.
     pub provider: ProviderName,
+    /// Leaves out the scope `offline_access`. Set it after a poll has failed with `offlineAccessDenied`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skip_offline_access: bool,
 }
 
 /// Response to `POST /auth/device`.
@@ -313,7 +320,7 @@ pub struct PollDeviceLogin {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "camelCase")]
 pub struct DeviceLoginPending {
-    /// Longer time to wait between polls, if the provider asks for that.
+    /// Set if the provider asks to slow down. Wait 5 s longer between polls than before, and at least this long.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interval_ms: Option<u64>,
 }

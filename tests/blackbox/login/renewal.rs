@@ -47,6 +47,20 @@ async fn signed_in(dev: &Dev, issuer: &Issuer) -> Shell {
     shell
 }
 
+/// Regression: users of Keycloak without the role `offline_access` could not log in.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
+async fn login_begins_again_if_the_provider_denies_offline_access_late() {
+    let dev = Dev::single();
+    let issuer = Issuer::start().await;
+    issuer.behaviour.lock().denies_offline_late = true;
+    signed_in(&dev, &issuer).await;
+    assert_eq!(
+        issuer.behaviour.lock().device_scopes,
+        ["openid offline_access", "openid"]
+    );
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn login_is_renewed_while_the_provider_agrees() {
     let dev = Dev::single();

@@ -28,6 +28,8 @@ const MANUAL_BLOCKS: [(&str, usize); 5] = [
 struct Project<'a> {
     engine: &'a Engine,
     cluster: PathBuf,
+    /// Folder with `compose.yaml`.
+    files: PathBuf,
     name: String,
 }
 
@@ -49,7 +51,7 @@ impl Project<'_> {
     }
 
     fn compose(&self, args: &[&str]) -> String {
-        let file = deploy("compose/compose.yaml");
+        let file = self.files.join("compose.yaml");
         output_of(self.command("docker-compose").arg("--file").arg(file).args(args))
     }
 
@@ -111,6 +113,7 @@ async fn compose_runs_a_cluster_and_removes_it() {
     let project = Project {
         engine,
         cluster: cluster_folder(folder.path()),
+        files: deploy("compose"),
         name: format!("compose{}", std::process::id()),
     };
     project.compose(&["up", "--detach", "node-1", "node-2", "node-3"]);
@@ -149,6 +152,75 @@ async fn compose_runs_a_cluster_and_removes_it() {
 
 #[tokio::test]
 #[ignore = "minutes: tests/suites/run.sh engines"]
+async fn home_returns_from_a_bucket_after_its_agent_is_lost() {
+    require_programs(&["docker-compose", "garage"]);
+    let engine = &Engine::start();
+    image::build(&engine.host);
+    let folder = tempfile::tempdir().unwrap();
+    let shell = |script: &str| {
+        output_of(
+            Command::new("sh")
+                .args(["-ec", script])
+                .arg(deploy("compose"))
+                .current_dir(&folder),
+        )
+    };
+    // At the address of the engine's machine.
+    let _garage = tokio::process::Command::new(deploy("../tests/support/garage.sh"))
+        .arg(folder.path())
+        .args(["192.0.2.1:3900", "127.0.0.1:3901"])
+        .kill_on_drop(true)
+        .spawn()
+        .unwrap();
+    eventually("the bucket", async || {
+        folder.path().join("bucket.env").exists().then_some(())
+    })
+    .await;
+    shell(
+        "cp -r $0 compose; cat bucket.env >> compose/nodes.env; sed -i 's|=/data/homes|=s3://homes|' compose/nodes.env",
+    );
+    let project = Project {
+        engine,
+        cluster: cluster_folder(folder.path()),
+        files: folder.path().join("compose"),
+        name: format!("bucket{}", std::process::id()),
+    };
+    project.compose(&["up", "--detach", "node-1", "node-2", "node-3"]);
+    let node = &project.container("node-1");
+    let status = wait_until_serving(engine, node, 3).await;
+    assert!(!status.to_string().contains("/data/homes"), "{status}");
+    register_agent(engine, node, "docker", &project.cluster);
+    project.compose(&["up", "--detach"]);
+    delete_session(engine, node, &create_running_session(engine, node).await).await;
+    save_a_home(engine, node).await;
+
+    project.compose(&["kill", "agent"]);
+    project.compose(&["rm", "--force", "agent"]);
+    let homes = engine.docker(&["volume", "ls", "--quiet", "--filter", "name=regent-home"]);
+    assert!(!homes.is_empty());
+    for volume in homes.lines().chain([&*format!("{}_agent", project.name)]) {
+        for user in engine
+            .docker(&["ps", "-aq", "--filter", &format!("volume={volume}")])
+            .lines()
+        {
+            engine.docker(&["rm", "--force", user]);
+        }
+        engine.docker(&["volume", "rm", volume]);
+    }
+    eventually("the loss of the agent", async || {
+        run_regent(engine, node, &["agent", "lost", "docker"]).ok()
+    })
+    .await;
+    register_agent(engine, node, "second", &project.cluster);
+    shell("sed -i s/AGENT_ID=docker/AGENT_ID=second/ compose/agent.env");
+    project.compose(&["up", "--detach"]);
+    let regent = |line: &str| run_regent(engine, node, &line.split(' ').collect::<Vec<_>>()).unwrap();
+    regent("session create page --name reader --home work --queue --wait");
+    assert_eq!(regent("session exec reader -- ls /config"), "note");
+}
+
+#[tokio::test]
+#[ignore = "minutes: tests/suites/run.sh engines"]
 async fn compose_replaces_a_lost_node_and_recovers_from_one_volume() {
     require_programs(&["docker-compose"]);
     let engine = &Engine::start();
@@ -158,6 +230,7 @@ async fn compose_replaces_a_lost_node_and_recovers_from_one_volume() {
     let project = Project {
         engine,
         cluster: cluster_folder(folder.path()),
+        files: deploy("compose"),
         // The project name in the manual.
         name: "compose".to_owned(),
     };

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use regent_client::{Client, DevicePoll};
 use regent_types::auth::{self, LoginResponse};
+use regent_types::provider::{BeginDeviceLogin, OFFLINE_ACCESS_DENIED};
 use regent_types::{Code, ProviderName};
 
 use crate::cluster_client::{self, read_password};
@@ -17,6 +18,8 @@ use crate::{input, renewal};
 
 /// Shortest pause between two polls of a device login, whatever the provider allows.
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time that each `slow_down` of the provider adds to that pause (RFC 8628, section 3.5).
+const SLOW_DOWN_MS: u64 = 5_000;
 
 const HELP: &str = "\
 The URLs, TLS settings and API token are stored in $XDG_CONFIG_HOME/regent/contexts.json
@@ -150,7 +153,31 @@ pub(super) async fn device_flow<T>(
     provider: &ProviderName,
     poll: impl AsyncFn(String) -> Result<DevicePoll<T>, regent_client::Error>,
 ) -> anyhow::Result<T> {
-    let device = client.begin_device_login(provider).await?;
+    let mut request = BeginDeviceLogin {
+        provider: provider.clone(),
+        skip_offline_access: false,
+    };
+    match await_confirmation(client, &request, &poll).await {
+        Err(error) if denies_offline_access(&error) => {
+            output::note("the provider denies you offline access; signing in again without it");
+            request.skip_offline_access = true;
+            await_confirmation(client, &request, &poll).await
+        }
+        result => result,
+    }
+}
+
+fn denies_offline_access(error: &anyhow::Error) -> bool {
+    let problem = error.downcast_ref().and_then(regent_client::Error::problem);
+    problem.is_some_and(|problem| problem.extra.contains_key(OFFLINE_ACCESS_DENIED))
+}
+
+async fn await_confirmation<T>(
+    client: &Client,
+    request: &BeginDeviceLogin,
+    poll: &impl AsyncFn(String) -> Result<DevicePoll<T>, regent_client::Error>,
+) -> anyhow::Result<T> {
+    let device = client.begin_device_login_with(request).await?;
     let page = device
         .verification_uri_complete
         .unwrap_or(device.verification_uri);
@@ -162,7 +189,9 @@ pub(super) async fn device_flow<T>(
         match poll(device.device_code.clone()).await {
             Ok(DevicePoll::Done(login)) => return Ok(*login),
             Ok(DevicePoll::Pending(pending)) => {
-                interval_ms = interval_ms.max(pending.interval_ms.unwrap_or(0));
+                if let Some(least_ms) = pending.interval_ms {
+                    interval_ms = least_ms.max(interval_ms + SLOW_DOWN_MS);
+                }
             }
             Err(error) if error.is_retryable() || error.code() == Some(Code::ProviderUnreachable) => {
                 output::note(&format!("failed to check the login; retrying: {error}"));

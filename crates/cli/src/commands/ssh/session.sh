@@ -63,6 +63,7 @@ ForceCommand exec /bin/sh $folder/enter
 Subsystem sftp env $variables $sftp
 AcceptEnv *
 X11Forwarding yes
+StreamLocalBindUnlink yes
 ClientAliveInterval 30
 ClientAliveCountMax 3
 END

@@ -77,6 +77,8 @@ pub(crate) struct Behaviour {
     pub(crate) device_client: Option<(&'static str, Option<&'static str>)>,
     /// Scopes of all requests to the device authorization endpoint, which denies `offline_access`.
     pub(crate) device_scopes: Vec<String>,
+    /// Lets the token endpoint deny that scope instead, as Keycloak does.
+    pub(crate) denies_offline_late: bool,
     pub(crate) is_down: bool,
     pub(crate) key_fetches: usize,
     /// Form and `Authorization` header of the last request to the token endpoint.
@@ -107,6 +109,7 @@ impl Issuer {
             device_client: None,
             codes: json!({ "device_code": "secret", "user_code": "AB-CD", "verification_uri": url, "expires_in": 60 }),
             device_scopes: Vec::new(),
+            denies_offline_late: false,
             is_down: false,
             key_fetches: 0,
             redeemed: BTreeMap::new(),
@@ -203,7 +206,7 @@ async fn device(State(shared): State<Shared>, form: String) -> (StatusCode, Json
     let form: BTreeMap<String, String> = serde_urlencoded::from_str(&form).unwrap();
     let mut behaviour = shared.lock();
     behaviour.device_scopes.push(form["scope"].clone());
-    if form["scope"].contains("offline_access") {
+    if form["scope"].contains("offline_access") && !behaviour.denies_offline_late {
         return (StatusCode::BAD_REQUEST, Json(json!({ "error": "invalid_scope" })));
     }
     (StatusCode::OK, Json(behaviour.codes.clone()))
@@ -243,6 +246,13 @@ async fn token(State(shared): State<Shared>, headers: HeaderMap, form: String) -
                 json!({ "error": "invalid_client", "error_description": "the secret hunter2 has expired" });
             return (StatusCode::UNAUTHORIZED, Json(error));
         }
+    }
+    if behaviour
+        .device_scopes
+        .last()
+        .is_some_and(|scope| scope.contains("offline_access"))
+    {
+        return (StatusCode::BAD_REQUEST, Json(json!({ "error": "not_allowed" })));
     }
     let is_error = behaviour.answer["error"].is_string();
     let status = if is_error {
