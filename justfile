@@ -90,7 +90,7 @@ bench-fleet *ARGS:
     tests/support/install.sh salt
     target/tools/salt/venv/bin/python -B benches/fleet.py --regent target/release/regent {{ARGS}}
 
-# Draw the chart of the README from the last results of bench-etcd, bench-cloud, bench-nats and bench-nomad.
+# Draw the chart of docs/reference/performance.md from the last results of bench-etcd, bench-cloud, bench-nats and bench-nomad.
 bench-chart:
     benches/chart.py --etcd benches/load/target/report/bench.json benches/load/target/report/cloud-*/bench.json \
         --nats benches/load/target/report/commands.json --nomad target/nomad.json > target/bench.svg

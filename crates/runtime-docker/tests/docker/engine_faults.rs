@@ -442,7 +442,9 @@ async fn disk_of_the_layers_is_watched() {
     let has_own_disk = driver.contains("io.containerd.snapshotter");
     if has_own_disk {
         engine.control("stop TERM");
-        let script = "cd $0; mv containerd old; mkdir containerd; mount -t tmpfs -o size=3000m disk containerd; cp -aT old containerd";
+        // Unless its folder is a shared mount, the engine makes it one, which hides the mounts below.
+        let script = "mount --bind --make-shared $0 $0; cd $0; mv containerd old; mkdir containerd
+            mount -t tmpfs -o size=3000m disk containerd; cp -aT old containerd";
         let moved = std::process::Command::new("sh")
             .args(["-ec", script, root])
             .status();
