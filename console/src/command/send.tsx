@@ -43,11 +43,14 @@ export function StartRollout({ onClose }: { onClose: () => void }) {
     };
     const body = withPayload(fields, payload);
     const selection = pairs.reduce((path, pair) => withQuery(path, { label: pair.join('=') }), '/agents?limit=1');
-    const { total } = await read<{ total: number }>(selection);
+    const count = async () => (await read<{ total: number }>(selection)).total;
+    const total = await count();
     if (total === 0) throw new Error('No agent to which you may send has all these labels. Put commas between them.');
     const pace = maxParallel ? `${maxParallel} at a time` : 'all at the same time';
     const text = `Each agent with these labels runs ${action}, ${pace}. Now they match ${plural(total, 'agent')}.`;
     if (await ask('Start this rollout?', text, 'Start')) {
+      const now = await count();
+      if (now !== total) throw new Error(`Nothing was started: these labels now match ${plural(now, 'agent')}.`);
       const response = await request('/rollouts', { method: 'POST', body });
       if (response.status === 200) throw new Error(`Nothing was started: rollout ${name} exists. Choose another name.`);
       go(to(['rollouts', (await parse<Rollout>(response)).name]));

@@ -58,7 +58,7 @@ export function Questions() {
           <p>{asked.text}</p>
           <footer>
             <button type="button" onClick={() => close(false)}>
-              Cancel
+              {asked.action.startsWith('Cancel') ? 'Back' : 'Cancel'}
             </button>
             {/* The second click of a double click may have been meant for the button that has asked. */}
             <button type="button" class="danger" onClick={(event) => event.detail > 1 || close(true)}>
