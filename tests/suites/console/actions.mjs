@@ -196,7 +196,7 @@ await test('actions-words', async (page) => {
   await fails('Check', 'spec.ports[0].containerPort: must be a whole number from 0 to 65535');
 
   await page.goto(`${home}new?template=demo&home=taken`);
-  await fails('Start session', /choose another home$/);
+  await fails('Start session', /choose another home\)$/);
   await page.getByText('More settings').click();
   await page.getByLabel('End after').fill('5');
   await fails('Start session', /^End after: "5" is not a duration/);

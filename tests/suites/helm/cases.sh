@@ -131,15 +131,17 @@ bad_update_takes_one_node_and_is_repaired() {
   is_ready "$name-2"
 }
 
-# Its StatefulSet has the defaults of a rolling update, which no manifest names.
+# Follows the upgrade step of the changelog.
 former_chart_is_upgraded() {
   local before values=(--values "$root/tests/suites/helm/values.yaml" --values machine.yaml --wait --timeout "${patience}s")
   values+=(--set 'nodes.replicas=1,agent.enabled=false,ingress.enabled=false,nodes.env=null')
   git -C "$root" archive "$(sed -n 's/^former=//p' "$root/tests/suites/upgrade/build_former.sh")" deploy | tar -x
   helm install former deploy/helm/regent "${values[@]}" --set image.tag=old > /dev/null
-  before=$(uids pod former-regent-0)
+  before=$(uids pods -l app.kubernetes.io/name=former-regent)
+  refuses 'delete statefulset former-regent --cascade=orphan' helm upgrade former "$root/deploy/helm/regent" "${values[@]}"
+  kubectl delete statefulset former-regent --cascade=orphan
   helm upgrade former "$root/deploy/helm/regent" "${values[@]}" > /dev/null
-  [ "$(uids pod former-regent-0)" != "$before" ] || fail "the node was not replaced"
+  [ "$(uids pods -l app.kubernetes.io/name=former-regent)" != "$before" ] || fail "the node was not replaced"
   is_ready former-regent-0
   helm uninstall former > /dev/null
   kubectl delete pvc,secret,configmap -l app.kubernetes.io/name=former-regent --timeout "${patience}s"

@@ -39,3 +39,7 @@
     {{- end -}}
   {{- end -}}
 {{- end -}}
+{{- /* A server-side apply cannot remove the defaults of another strategy. */ -}}
+{{- if ne (dig "spec" "updateStrategy" "type" "OnDelete" (lookup "apps/v1" "StatefulSet" .Release.Namespace $name)) "OnDelete" -}}
+  {{- fail (printf "the StatefulSet has rolling updates, which can cost the quorum: run `kubectl -n %s delete statefulset %s --cascade=orphan`, which keeps the pods, and repeat this command" .Release.Namespace $name) -}}
+{{- end -}}

@@ -83,5 +83,5 @@ spec:
   # The first start needs all nodes at the same time.
   podManagementPolicy: Parallel
   # With that policy, a rolling update would delete a pod while another one is down. The Job `{{ $name }}-update` replaces them.
-  updateStrategy: {type: OnDelete, rollingUpdate: null}
+  updateStrategy: {type: OnDelete}
   {{- include "regent.node" . | nindent 2 }}
