@@ -1,9 +1,9 @@
 //! Evaluates operations: runs the rules on a private copy of the state, and returns what they have changed.
 //!
 //! An evaluation authenticates the caller, returns the recorded result if the idempotency key was used before, and otherwise calls
-//! the handler of the operation, and hands out the commands that have become deliverable. A rejection is a result, too, and has a change set without changes.
+//! the handler of the operation, and hands out the commands that have become deliverable. A rejection is a result, too, and has a change set that changes no table.
 //!
-//! Rules change the [`Draft`] directly, and there is no rollback. So a failed evaluation consumes its draft.
+//! Rules change the [`Draft`] directly, and only a request that exceeds the budget is undone. So a failed evaluation consumes its draft.
 
 use regent_faults::Fault;
 use regent_panics::Panicked;

@@ -1,7 +1,7 @@
-//! Timeouts, backoffs and limits of the state machine.
+//! Timeouts, backoffs and limits of the state machine. All durations are in milliseconds.
 //!
-//! They affect the results of operations, so changes must be gated by the feature level. All durations are in
-//! milliseconds.
+//! Only the leader runs rules, so these values can change without a feature level, unless an older leader would mishandle the
+//! records (decision 0060). During an upgrade, those of the current leader apply.
 //!
 //! Invariant: a command times out before the session that waits for it, because the failure of the command explains
 //! more. The session's own deadline covers only cases in which no command fails.
@@ -11,7 +11,7 @@
 pub const SEND_TIMEOUT_MS: u64 = 60_000;
 /// Time limit of one run of a start. `StreamSpace` agents allow 120 s. A start that waits for longer takes several runs.
 pub const START_TIMEOUT_MS: u64 = 180_000;
-/// Pause between the runs of a start or wake that waits. Each run takes three entries of the log.
+/// Pause between the runs of a start or wake that waits. Each run takes up to three entries of the log.
 pub const WAIT_INTERVAL_MS: u64 = 5_000;
 /// Time limit of hibernation: a signal, or a stop of the program.
 pub const HIBERNATE_TIMEOUT_MS: u64 = STOP_TIMEOUT_MS;
@@ -236,7 +236,7 @@ pub fn cut(mut text: String) -> String {
     text
 }
 
-/// Queued sessions that a request checks before it takes free room. Every node does that for every start.
+/// Queued sessions that a request checks before it takes free room. The leader does that for every start.
 pub const MAX_PROMISED: usize = 256;
 /// The same for each user, from the oldest session on.
 pub const MAX_PROMISED_EACH: usize = 4;

@@ -152,7 +152,7 @@ await_stalled_update() {
   begin_upgrade "${@:2}"
   eventually is_current "$1"
   eventually has_restarted "$1"
-  kubectl logs -l "app.kubernetes.io/name=$name-update" --ignore-errors | grep "waiting for these pods to be ready: $1[.]"
+  kubectl logs -l "app.kubernetes.io/name=$name-update" --ignore-errors | grep "waiting for these pods to be ready: $1$"
 }
 
 # Starts an upgrade that cannot complete. Its Job goes on.
@@ -224,6 +224,7 @@ sessions_are_confined() {
 
 number_of_nodes_cannot_change() {
   refuses 'nodes.replicas cannot change' chart upgrade demo --set nodes.replicas=5
+  refuses "$name-2, which still serves" chart upgrade demo --set 'nodes.ids={1,2}'
 }
 
 # The later cases reinstall the chart and replace nodes, without the key of the CA in any Secret.

@@ -25,8 +25,8 @@ look() {
   waits_for=Kubernetes
   if ! set=$(request "apis/apps/v1/namespaces/$namespace/statefulsets/$NAME"); then
     # Helm leaves this Job behind if the release is uninstalled.
-    case $(field code "$set") in 401 | 404) exit 3 ;; esac
-    waits_for="Kubernetes: $(field message "$set")"
+    case $(field code "$set") in 401 | 404) echo "the release is gone" && exit 3 ;; esac
+    waits_for="Kubernetes: $(message "$set")"
     return
   fi
   [ "$(field generation "$set")" = "$(field observedGeneration "$set")" ] || return 0
@@ -41,10 +41,11 @@ look() {
     outdated="$outdated $name"
     [ -z "$pod" ] || evict "$name" "$pod"
   done
-  waits_for=${down:+"these pods to be ready:$down. If most are down, delete them; they return with the current settings"}
+  waits_for=${down:+"these pods to be ready:$down"}
+  case $down in ' '*' '*) waits_for="$waits_for. Delete those that need the current settings to start" ;; esac
   if [ -n "$outdated" ]; then
     has_begun=yes
-    waits_for=${waits_for:-"the eviction of:$outdated. $refusal"}
+    waits_for=${waits_for:-"the eviction of:$outdated$refusal"}
   elif [ -z "$has_begun" ]; then
     # Nothing has changed for the pods, as while a lost node is replaced.
     waits_for=
@@ -59,12 +60,13 @@ evict() {
   if answer=$(request "api/v1/namespaces/$namespace/pods/$1/eviction" -H 'Content-Type: application/json' --data "$eviction" 2> /dev/null); then
     echo "replacing $1"
   else
-    refusal=$(field message "$answer")
+    refusal=" ($(message "$answer"))"
   fi
 }
 
 # field NAME JSON: prints the first value of that name. The image has no jq, but `pretty` puts each value on a line.
 field() { printf '%s\n' "$2" | sed -n "s/^ *\"$1\": \"\{0,1\}\([^\",{]\{1,\}\).*/\1/p" | head -n 1; }
+message() { printf '%s\n' "$1" | sed -n 's/^  "message": "\(.*\)",$/\1/p' | tr -d '\134'; }
 
 # request PATH [OPTIONS...]: the token reaches curl through its input, because other processes can read arguments.
 request() {

@@ -30,6 +30,15 @@
     {{- end -}}
   {{- end -}}
 {{- end -}}
+{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
+{{- range untilStep (include "regent.nodes" . | fromJsonArray | len) (dig "spec" "replicas" 0 $live | int) 1 -}}
+  {{- $pod := printf "%s-%d" $name . -}}
+  {{- range dig "status" "conditions" list (lookup "v1" "Pod" $.Release.Namespace $pod) -}}
+    {{- if and (eq .type "Ready") (eq .status "True") -}}
+      {{- fail (printf "nodes.ids would stop the node in the pod %s, which still serves: run `regent cluster remove` for it first" $pod) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
 {{- with $domain := .Values.sessions.domain -}}
   {{- $hosts := include "regent.hosts" (list $ (print $name "-0")) | splitList "," -}}
   {{- if $.Values.ingress.enabled }}{{ $hosts = append $hosts $.Values.ingress.host }}{{ end -}}
@@ -40,6 +49,6 @@
   {{- end -}}
 {{- end -}}
 {{- /* A server-side apply cannot remove the defaults of another strategy. */ -}}
-{{- if ne (dig "spec" "updateStrategy" "type" "OnDelete" (lookup "apps/v1" "StatefulSet" .Release.Namespace $name)) "OnDelete" -}}
+{{- if ne (dig "spec" "updateStrategy" "type" "OnDelete" $live) "OnDelete" -}}
   {{- fail (printf "the StatefulSet has rolling updates, which can cost the quorum: run `kubectl -n %s delete statefulset %s --cascade=orphan`, which keeps the pods, and repeat this command" .Release.Namespace $name) -}}
 {{- end -}}
