@@ -38,6 +38,7 @@ async fn cloned_machine_joins_with_a_new_store() {
         .args(["-a", "m0", "m1"])
         .current_dir(machines.cluster.file(""))));
     machines.start(0);
+    machines.wait_for_voters(0, &["m0"]).await;
     stdout_of(&run(&mut machines.command("leave --force --dir m1")));
 
     let token = machines.as_root(0, "cluster add");
