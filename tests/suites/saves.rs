@@ -48,8 +48,8 @@ async fn bucket_is_a_store() {
     let command = [
         script.to_owned(),
         folder.display().to_string(),
-        address.to_string(),
-        free_address().to_string(),
+        address.clone(),
+        free_address(),
     ];
     dev.spawn("garage", &command);
     eventually("the bucket", async || {

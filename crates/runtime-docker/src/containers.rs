@@ -505,3 +505,25 @@ impl Backend {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: a session that was fenced after a child had run out of memory counted as failed.
+    #[test]
+    fn memory_explains_only_the_kill_of_a_program() {
+        let after_a_kill_for_memory = |code: u8| ContainerState {
+            exit_code: Some(code.into()),
+            oom_killed: Some(true),
+            ..ContainerState::default()
+        };
+        for (code, exit) in [
+            (KILLED, Exit::Fenced),
+            (CHILD_KILLED, Exit::OutOfMemory),
+            (1, Exit::Code(1)),
+        ] {
+            assert_eq!(exit_of_watchdog(after_a_kill_for_memory(code)), exit);
+        }
+    }
+}

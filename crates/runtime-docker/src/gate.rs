@@ -217,7 +217,7 @@ impl Backend {
             Rule::Reject(PROBE_ADDRESS.into()),
         ];
         rules.extend(allowed.into_iter().map(Rule::Allow));
-        // Before Docker 28, the engine forwards queries from within the namespace of the container.
+        // Before Docker 28, and for `--dns`, the engine forwards queries from within the namespace of the container.
         rules.extend(addresses.name_servers.into_iter().map(Rule::AllowDns));
 
         // Allow the user's other sessions, but not the machine, which has the first address and receives broadcasts.
