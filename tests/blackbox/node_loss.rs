@@ -91,7 +91,7 @@ async fn kill_all_nodes(dev: &mut Dev) {
     for node in 1..3 {
         dev.restart_node(node);
     }
-    assert!(notification(&manager).await.starts_with("READY=1"));
+    notifications_until(&manager, "READY=1").await;
     for (writer, before) in writers.iter().zip(before) {
         writer.acknowledged(before + WRITES).await;
     }
@@ -108,10 +108,10 @@ async fn kill_all_nodes(dev: &mut Dev) {
     running_sessions(&client, "sleep", 1).await;
     check_nodes_agree(dev).await;
     send(dev.file.nodes[0].pid, Signal::TERM);
-    assert_eq!(notification(&manager).await.trim(), "STOPPING=1");
+    notifications_until(&manager, "STOPPING=1").await;
 }
 
-/// Starts only the first node, with a fake service manager. Without a quorum, the node must not report that it is ready.
+/// Starts only the first node, with a fake service manager. Without a quorum, the node reports why it is not ready.
 async fn start_without_quorum(dev: &mut Dev) -> UnixDatagram {
     let socket = dev.path().join("notify");
     let manager = UnixDatagram::bind(&socket).unwrap();
@@ -140,19 +140,25 @@ async fn start_without_quorum(dev: &mut Dev) -> UnixDatagram {
     assert_eq!(api.metric("regent_ready", "").await, 0);
     let refused = api.get("sessions").await;
     refused.problem(503, refused.body["code"].as_str().unwrap());
-    let nothing = manager.recv(&mut [0; 256]).unwrap_err();
-    assert_eq!(nothing.kind(), std::io::ErrorKind::WouldBlock);
+    let sent = notifications_until(&manager, "STATUS=waiting: ").await;
+    assert!(!sent.contains("READY=1"), "{sent}");
     manager
 }
 
-/// Returns the next notification that the service manager receives.
-async fn notification(manager: &UnixDatagram) -> String {
-    eventually("a notification to the service manager", || async {
-        let mut text = [0; 256];
-        let length = manager.recv(&mut text).ok()?;
-        Some(String::from_utf8_lossy(&text[..length]).into_owned())
+/// Returns all notifications that the service manager has received, once one of them contains a text.
+async fn notifications_until(manager: &UnixDatagram, expected: &str) -> String {
+    let received = std::cell::RefCell::new(String::new());
+    eventually(expected, || async {
+        let mut text = [0; 1024];
+        while let Ok(length) = manager.recv(&mut text) {
+            received
+                .borrow_mut()
+                .push_str(&String::from_utf8_lossy(&text[..length]));
+        }
+        received.borrow().contains(expected).then_some(())
     })
-    .await
+    .await;
+    received.into_inner()
 }
 
 /// Checks that all nodes return the same sessions.
