@@ -331,9 +331,10 @@ async fn streamspace_fault_8_unacknowledged_command_is_resent() {
 
     let mut agent = node.agent("a").await;
     let again = agent.work(json!({"ok": true})).await;
+    // For an agent without a replica name, an attempt counts only once it is acknowledged.
     assert_eq!(
         (again["run"].clone(), again["attempt"].clone()),
-        (json!(1), json!(2))
+        (json!(1), json!(1))
     );
     node.until(&path, "it is done", |c| c["status"] == "completed")
         .await;

@@ -99,6 +99,9 @@ impl Node {
         }
         for node in &nodes {
             node.wait_until_ready().await;
+            // Rules differ between the levels, and a new cluster rises only after a moment.
+            let has_last_level = |cluster: &Value| cluster["featureLevel"] == regent_state::supported_level();
+            node.until("cluster", "the last level", has_last_level).await;
         }
         nodes
     }
