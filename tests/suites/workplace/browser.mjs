@@ -39,9 +39,14 @@ async function answerUntil(answer, other) {
 }
 
 async function addCell(text) {
-  await notebook().locator('.jp-Notebook-footer').click();
   const input = notebook().locator('.jp-Notebook .jp-Cell.jp-mod-active .cm-content');
-  await input.filter({ hasNotText: /\S/ }).waitFor();
+  const empty = input.filter({ hasNotText: /\S/ });
+  // JupyterLab lays out a long notebook while it scrolls, so a click on its footer can land on a cell.
+  for (let attempt = 1; attempt === 1 || !(await empty.isVisible()); attempt++) {
+    assert(attempt <= 10, 'the notebook adds no cell');
+    await notebook().locator('.jp-Notebook-footer').click();
+    await empty.waitFor({ timeout: 15_000 }).catch(() => {});
+  }
   // JupyterLab moves the focus to a new cell a moment later, and text that is typed in that moment goes nowhere.
   for (let attempt = 1; (await input.innerText()).trim() !== text; attempt++) {
     assert(attempt <= 5, 'the new cell takes no text');
