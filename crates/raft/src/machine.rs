@@ -35,7 +35,7 @@ use crate::health::digest::Checkpoints;
 use crate::log::Log;
 use crate::offload::Offload;
 use crate::parts::{IncompleteSet, MAX_PART_BYTES};
-use crate::snapshot::{SnapshotError, SnapshotFile, SnapshotStore, is_due};
+use crate::snapshot::{ReadAhead, SnapshotError, SnapshotFile, SnapshotStore, is_due};
 use crate::state::{CodecError, State, typed};
 
 /// openraft with Regent's types and state machine.
@@ -171,13 +171,14 @@ impl StateMachine {
         data: &Path,
         log: &Log,
         empty: Arc<dyn State>,
+        read_ahead: Option<ReadAhead>,
     ) -> Result<(Self, PublishedState), SnapshotError> {
         let folder = data.to_owned();
         let purged = log.purged();
         let offload = log.offload();
         let like = empty.clone();
         let opened = offload
-            .run(move || SnapshotStore::open(&folder, purged, offload, like))
+            .run(move || SnapshotStore::open(&folder, purged, offload, like, read_ahead))
             .await;
         let (snapshots, restored) = opened.map_err(|source| SnapshotError::Io {
             path: data.to_owned(),

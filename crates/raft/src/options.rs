@@ -55,13 +55,17 @@ pub enum Storage {
 }
 
 impl Storage {
-    /// Opens the log. `data` is the data folder of the node.
-    pub(crate) async fn open_log(self, data: &Path) -> Result<Log, StartError> {
+    /// Opens the log, and runs `beside` while a log on disk is verified. `data` is the data folder of the node.
+    pub(crate) async fn open_log<T: Send + 'static>(
+        self,
+        data: &Path,
+        beside: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<(Log, T), StartError> {
         if let Self::Memory(disk) = self {
-            return Ok(Log::in_memory(disk)?);
+            return Ok((Log::in_memory(disk)?, beside()));
         }
         let data = data.to_owned();
-        let opened = Offload::Threads.run(move || Log::on_disk(&data));
+        let opened = Offload::Threads.run(move || Log::on_disk_beside(&data, beside));
         Ok(opened
             .await
             .map_err(|error| StartError::Raft(error.to_string()))??)

@@ -31,7 +31,7 @@ use crate::options::Options;
 use crate::peer_handler::{NodePeerHandler, PeerService};
 use crate::propose::{self, Proposals, leader};
 use crate::read::{self, Reads};
-use crate::snapshot::{erase, schedule};
+use crate::snapshot::{ReadAhead, erase, schedule};
 use crate::sockets::Port;
 use crate::state::{Rules, State};
 use crate::time::cluster_clock::ClusterClock;
@@ -72,10 +72,19 @@ async fn start(
     raft_config("regent", &options.timing, &options.snapshots)
         .map_err(|e| StartError::Config(e.to_string()))?;
 
-    let log = options.storage.clone().open_log(&options.data).await?;
+    let read_ahead = {
+        let data = options.data.clone();
+        let empty = empty.clone();
+        move || ReadAhead::newest(&data, &*empty)
+    };
+    let (log, read_ahead) = options
+        .storage
+        .clone()
+        .open_log(&options.data, read_ahead)
+        .await?;
     let record = load_or_create_record(&log, &options).await?;
     let diverged_at = identity_store::diverged_at(&log)?;
-    let (machine, published) = StateMachine::open(&options.data, &log, empty).await?;
+    let (machine, published) = StateMachine::open(&options.data, &log, empty, read_ahead).await?;
     let member_table = MemberTable::new(published.clone());
     let listener = listen(&options).await.map_err(StartError::Listen)?;
 

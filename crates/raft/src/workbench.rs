@@ -167,7 +167,7 @@ impl Workbench {
 /// A node would also fail to start on this folder.
 pub async fn inspect(data: &Path, empty: Arc<dyn State>) -> Result<LogContents, StartError> {
     let mut bench = Workbench::open(data)?;
-    let (snapshots, _) = SnapshotStore::open(data, bench.log.purged(), Offload::Threads, empty)?;
+    let (snapshots, _) = SnapshotStore::open(data, bench.log.purged(), Offload::Threads, empty, None)?;
     let newest = snapshots.newest().and_then(|(meta, _)| meta.last_log_id);
     let mut contents = bench
         .contents()

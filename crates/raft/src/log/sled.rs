@@ -109,10 +109,13 @@ impl Database {
 }
 
 impl SledEngine {
-    /// Locks the data folder and opens or creates the database and the watermark. The lock is held until the
-    /// engine is dropped.
+    /// Locks the data folder and opens or creates the database and the watermark.
     pub(crate) fn open(data: &Path) -> Result<Self, LogError> {
-        let lock = DataFolder::open(data)?;
+        Self::open_locked(data, DataFolder::open(data)?)
+    }
+
+    /// Like [`Self::open`], with the lock of that folder. It is held until the engine is dropped.
+    pub(crate) fn open_locked(data: &Path, lock: DataFolder) -> Result<Self, LogError> {
         let folder = data.join("log");
         let (watermark_file, watermark) = WatermarkFile::open(&data.join("log.mark"))?;
         rewrite::finish(&folder)?;

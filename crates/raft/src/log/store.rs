@@ -29,6 +29,7 @@ use super::state::LogCore;
 use super::tail::weight;
 use super::writer::{self, EngineState, PanicGuard, ResultSender, WriteRequest};
 use crate::config::{Entry, LogId, TypeConfig, Vote};
+use crate::folder::DataFolder;
 use crate::offload::Offload;
 
 /// Maximum writes waiting for the writer.
@@ -61,6 +62,24 @@ impl Log {
     /// The folder is in use or cannot be read, or the log is damaged (see [`Log::open`]).
     pub(crate) fn on_disk(data: &Path) -> Result<Self, LogError> {
         Self::open(Arc::new(SledEngine::open(data)?))
+    }
+
+    /// Like [`Log::on_disk`]. Runs `beside` in another thread once the folder is locked, and returns its result too.
+    pub(crate) fn on_disk_beside<T: Send>(
+        data: &Path,
+        beside: impl FnOnce() -> T + Send,
+    ) -> Result<(Self, T), LogError> {
+        let lock = DataFolder::open(data)?;
+        std::thread::scope(|scope| {
+            let beside = scope.spawn(beside);
+            let log = Self::open(Arc::new(SledEngine::open_locked(data, lock)?))?;
+            Ok((
+                log,
+                beside
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+            ))
+        })
     }
 
     /// Verifies the contents of `engine` and starts the writer thread. Blocks while reading.

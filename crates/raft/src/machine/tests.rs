@@ -27,7 +27,7 @@ use crate::state::Rules as _;
 use crate::timing::Timing;
 
 async fn open(log: Log, data: &Path) -> (Log, StateMachine, PublishedState) {
-    let (machine, published) = StateMachine::open(data, &log, empty()).await.unwrap();
+    let (machine, published) = StateMachine::open(data, &log, empty(), None).await.unwrap();
     (log, machine, published)
 }
 
@@ -315,7 +315,10 @@ async fn startup_uses_newest_snapshot_and_refuses_a_gap() {
     })
     .await
     .unwrap();
-    let Err(refused) = StateMachine::open(data.path(), &log, empty()).await.map(drop) else {
+    let Err(refused) = StateMachine::open(data.path(), &log, empty(), None)
+        .await
+        .map(drop)
+    else {
         panic!("entries 21 to 25 are missing");
     };
     assert!(

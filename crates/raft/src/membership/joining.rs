@@ -41,7 +41,7 @@ impl JoiningFolder {
     /// # Errors
     /// The folder is in use, is damaged, or belongs to another node.
     pub async fn open(data: &Path, node: NodeId) -> Result<Self, StartError> {
-        let log = Storage::Disk.open_log(data).await?;
+        let (log, ()) = Storage::Disk.open_log(data, || ()).await?;
         let record = if let Some(record) = identity_store::load_for(&log, data, node)? {
             record
         } else {

@@ -108,7 +108,7 @@ async fn create(
         last_log_id: Some(start),
         last_membership: StoredMembership::new(Some(start), membership(founder)),
     };
-    let (snapshots, _) = SnapshotStore::open(temporary.path(), None, Offload::Threads, state.clone())?;
+    let (snapshots, _) = SnapshotStore::open(temporary.path(), None, Offload::Threads, state.clone(), None)?;
     snapshots.write(&*state, &meta)?;
     write_log(founder, temporary.path(), start.leader_id.term, record).await?;
 

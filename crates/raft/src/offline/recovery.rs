@@ -122,7 +122,7 @@ impl RecoveryCandidate {
         let vote: Option<Vote> = log.read_vote().await.map_err(replay)?;
         let last_id = log.get_log_state().await.map_err(replay)?.last_log_id;
         let committed = log.read_committed().await.map_err(replay)?;
-        let (mut machine, published) = StateMachine::open(copy, log, empty).await?;
+        let (mut machine, published) = StateMachine::open(copy, log, empty, None).await?;
         let (snapshot, _) = machine.applied_state().await.map_err(replay)?;
         let next = snapshot.map_or(0, |last| last.index + 1);
         let entries = log.entries_stream(next..u64::MAX).await;

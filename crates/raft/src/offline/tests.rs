@@ -228,7 +228,7 @@ async fn recovered_cluster_contains_whole_log() {
         .unwrap()
         .unwrap();
     assert_eq!(vote.leader_id.term, 8, "after every term that was voted in");
-    let (machine, published) = StateMachine::open(&data, &log, empty()).await.unwrap();
+    let (machine, published) = StateMachine::open(&data, &log, empty(), None).await.unwrap();
     let view = published.load().typed::<Names>();
     assert_eq!(view.revision, Revision(10));
     assert!(view.state.values.contains_key("t10"), "the last entry");

@@ -13,7 +13,7 @@ use tracing::{error, info, warn};
 
 use super::error::SnapshotError;
 use super::file::{SnapshotFile, TEMPORARY_EXTENSION, TemporaryFile, snapshot_folder};
-use super::format::{self, BUFFER_BYTES, read_file};
+use super::format::{self, BUFFER_BYTES, Header, read_file};
 use super::room::{self, Sparing};
 use crate::config::{LogId, SnapshotMeta};
 use crate::offload::Offload;
@@ -54,6 +54,21 @@ pub(crate) struct RestoredSnapshot {
     pub(crate) state: Arc<dyn State>,
 }
 
+/// The newest snapshot, read while the log is verified. Only [`SnapshotStore::open`] decides whether it is used.
+pub(crate) struct ReadAhead {
+    path: PathBuf,
+    content: Result<(Header, Arc<dyn State>), SnapshotError>,
+}
+
+impl ReadAhead {
+    /// Changes no file. Returns `None` if there is no snapshot; [`SnapshotStore::open`] reports an unreadable folder.
+    pub(crate) fn newest(data: &Path, like: &dyn State) -> Option<Self> {
+        let path = list(&snapshot_folder(data), SNAPSHOT_EXTENSION).ok()?.pop()?;
+        let content = read_file(&path, like);
+        Some(Self { path, content })
+    }
+}
+
 impl SnapshotStore {
     /// Opens the folder, reads the newest usable snapshot and deletes temporary files of earlier runs.
     ///
@@ -65,6 +80,7 @@ impl SnapshotStore {
         purged: Option<LogId>,
         offload: Offload,
         like: Arc<dyn State>,
+        mut read_ahead: Option<ReadAhead>,
     ) -> Result<(Self, Option<RestoredSnapshot>), SnapshotError> {
         let folder = snapshot_folder(data);
         fs::create_dir_all(&folder).map_err(failed(&folder, "cannot create the snapshot folder"))?;
@@ -82,7 +98,8 @@ impl SnapshotStore {
         let mut unusable = Vec::new();
         let mut damaged = Vec::new();
         for path in store.list(SNAPSHOT_EXTENSION)?.into_iter().rev() {
-            match read_file(&path, &*store.0.like) {
+            let read = read_ahead.take().filter(|read| read.path == path);
+            match read.map_or_else(|| read_file(&path, &*store.0.like), |read| read.content) {
                 Ok((header, state)) => {
                     let last = header.meta().last_log_id;
                     if last < purged {
@@ -326,18 +343,7 @@ impl SnapshotStore {
 
     /// Returns the files with this extension, oldest first: file names sort by log index.
     fn list(&self, extension: &str) -> Result<Vec<PathBuf>, SnapshotError> {
-        let folder = &self.0.folder;
-        let mut found = Vec::new();
-        for item in fs::read_dir(folder).map_err(failed(folder, "cannot list the snapshot folder"))? {
-            let path = item
-                .map_err(failed(folder, "cannot list the snapshot folder"))?
-                .path();
-            if path.extension().is_some_and(|found| found == extension) {
-                found.push(path);
-            }
-        }
-        found.sort();
-        Ok(found)
+        list(&self.0.folder, extension)
     }
 
     fn current(&self) -> MutexGuard<'_, Option<(SnapshotMeta, SnapshotFile)>> {
@@ -363,4 +369,19 @@ fn failed(path: &Path, what: &'static str) -> impl FnOnce(std::io::Error) -> Sna
         what,
         source,
     }
+}
+
+/// Returns the files with an extension, oldest first.
+fn list(folder: &Path, extension: &str) -> Result<Vec<PathBuf>, SnapshotError> {
+    let mut found = Vec::new();
+    for item in fs::read_dir(folder).map_err(failed(folder, "cannot list the snapshot folder"))? {
+        let path = item
+            .map_err(failed(folder, "cannot list the snapshot folder"))?
+            .path();
+        if path.extension().is_some_and(|found| found == extension) {
+            found.push(path);
+        }
+    }
+    found.sort();
+    Ok(found)
 }

@@ -59,14 +59,14 @@ fn files(data: &Path, extension: &str) -> Vec<PathBuf> {
 #[test]
 fn snapshot_with_many_frames_round_trips() {
     let data = tempfile::tempdir().unwrap();
-    let (store, restored) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
+    let (store, restored) = SnapshotStore::open(data.path(), None, Offload::Threads, empty(), None).unwrap();
     assert!(restored.is_none());
     let state = state(200, 20_000);
     store.write(&state, &meta(200)).unwrap();
     assert_eq!(store.newest().unwrap().0, meta(200));
 
     let (store, restored) =
-        SnapshotStore::open(data.path(), Some(id(200)), Offload::Threads, empty()).unwrap();
+        SnapshotStore::open(data.path(), Some(id(200)), Offload::Threads, empty(), None).unwrap();
     let restored = restored.unwrap();
     assert_eq!(restored.meta, meta(200));
     assert_eq!(restored.state.content_digest(), state.content_digest());
@@ -77,13 +77,13 @@ fn snapshot_with_many_frames_round_trips() {
 #[test]
 fn only_two_newest_snapshots_are_kept() {
     let data = tempfile::tempdir().unwrap();
-    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty(), None).unwrap();
     for count in [5, 10, 15] {
         store.write(&state(count, 10), &meta(count)).unwrap();
     }
     assert_eq!(files(data.path(), "snapshot").len(), 2);
     fs::write(data.path().join("snapshots/written-7.part"), b"half").unwrap();
-    let (_, restored) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
+    let (_, restored) = SnapshotStore::open(data.path(), None, Offload::Threads, empty(), None).unwrap();
     assert_eq!(restored.unwrap().meta, meta(15));
     assert!(files(data.path(), "part").is_empty());
 }
@@ -91,7 +91,7 @@ fn only_two_newest_snapshots_are_kept() {
 #[test]
 fn every_truncation_and_flipped_bit_is_refused() {
     let data = tempfile::tempdir().unwrap();
-    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty(), None).unwrap();
     store.write(&state(6, 40), &meta(6)).unwrap();
     let path = files(data.path(), "snapshot").remove(0);
     let whole = fs::read(&path).unwrap();
@@ -131,7 +131,7 @@ fn every_truncation_and_flipped_bit_is_refused() {
 #[test]
 fn missing_frame_is_detected() {
     let data = tempfile::tempdir().unwrap();
-    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty(), None).unwrap();
     store.write(&state(100, 20_000), &meta(100)).unwrap();
     let path = files(data.path(), "snapshot").remove(0);
     let whole = fs::read(&path).unwrap();
@@ -148,7 +148,7 @@ fn missing_frame_is_detected() {
 #[test]
 fn older_snapshot_is_used_only_if_log_continues_it() {
     let data = tempfile::tempdir().unwrap();
-    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty(), None).unwrap();
     store.write(&state(5, 10), &meta(5)).unwrap();
     store.write(&state(10, 10), &meta(10)).unwrap();
     let newest = files(data.path(), "snapshot").pop().unwrap();
@@ -158,7 +158,7 @@ fn older_snapshot_is_used_only_if_log_continues_it() {
     fs::write(&newest, bytes).unwrap();
 
     // The log starts at index 8. Entries 6 and 7 are missing after the older snapshot.
-    let error = SnapshotStore::open(data.path(), Some(id(7)), Offload::Threads, empty()).unwrap_err();
+    let error = SnapshotStore::open(data.path(), Some(id(7)), Offload::Threads, empty(), None).unwrap_err();
     let text = error.to_string();
     assert!(
         text.contains("the log begins after index 7") && text.contains("is damaged"),
@@ -172,18 +172,48 @@ fn older_snapshot_is_used_only_if_log_continues_it() {
     );
 
     // The log starts at index 6, right after the older snapshot.
-    let (store, restored) = SnapshotStore::open(data.path(), Some(id(5)), Offload::Threads, empty()).unwrap();
+    let (store, restored) =
+        SnapshotStore::open(data.path(), Some(id(5)), Offload::Threads, empty(), None).unwrap();
     assert_eq!(restored.unwrap().meta, meta(5));
     assert_eq!(files(data.path(), "damaged").len(), 1);
     store.write(&state(9, 10), &meta(9)).unwrap();
     assert_eq!(store.newest().unwrap().0, meta(9));
 }
 
+#[test]
+fn snapshot_that_was_read_ahead_passes_the_same_checks() {
+    let data = tempfile::tempdir().unwrap();
+    let open = |purged, read_ahead| {
+        let opened = SnapshotStore::open(
+            data.path(),
+            Some(id(purged)),
+            Offload::Threads,
+            empty(),
+            read_ahead,
+        );
+        opened.map(|(_, restored)| restored.unwrap().meta)
+    };
+    let read_ahead = || Some(ReadAhead::newest(data.path(), &*empty()).unwrap());
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty(), None).unwrap();
+    store.write(&state(5, 10), &meta(5)).unwrap();
+    let outdated = read_ahead();
+    store.write(&state(10, 10), &meta(10)).unwrap();
+    assert_eq!(open(5, outdated).unwrap(), meta(10));
+    assert!(open(11, read_ahead()).is_err(), "the log does not continue it");
+
+    // The file is not read a second time.
+    let intact = read_ahead();
+    fs::write(files(data.path(), "snapshot").pop().unwrap(), "damaged").unwrap();
+    assert_eq!(open(5, intact).unwrap(), meta(10));
+    assert_eq!(open(5, read_ahead()).unwrap(), meta(5));
+    assert_eq!(files(data.path(), "damaged").len(), 1);
+}
+
 /// A program that is too old must not treat the snapshot as damaged and fall back to an older one.
 #[test]
 fn snapshot_of_a_higher_feature_level_is_refused_and_kept() {
     let data = tempfile::tempdir().unwrap();
-    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty(), None).unwrap();
     store.write(&state(5, 10), &meta(5)).unwrap();
     store.write(&state(10, 10), &meta(10)).unwrap();
     let newest = files(data.path(), "snapshot").into_iter().max().unwrap();
@@ -199,7 +229,7 @@ fn snapshot_of_a_higher_feature_level_is_refused_and_kept() {
     trailer[..4].copy_from_slice(&crc32fast::hash(content).to_le_bytes());
     fs::write(newest, bytes).unwrap();
 
-    let error = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap_err();
+    let error = SnapshotStore::open(data.path(), None, Offload::Threads, empty(), None).unwrap_err();
     assert!(matches!(error, SnapshotError::Level(_)), "{error}");
     assert_eq!(files(data.path(), "snapshot").len(), 2);
 }
@@ -207,7 +237,7 @@ fn snapshot_of_a_higher_feature_level_is_refused_and_kept() {
 #[test]
 fn snapshot_of_another_format_is_refused_and_kept() {
     let data = tempfile::tempdir().unwrap();
-    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty(), None).unwrap();
     store.write(&state(5, 10), &meta(5)).unwrap();
     let path = files(data.path(), "snapshot").remove(0);
     let mut bytes = fs::read(&path).unwrap();
@@ -219,7 +249,7 @@ fn snapshot_of_another_format_is_refused_and_kept() {
     let checksum = format::header_checksum(99, &bytes[18..18 + body]);
     bytes[14..18].copy_from_slice(&checksum.to_le_bytes());
     fs::write(&path, bytes).unwrap();
-    let error = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap_err();
+    let error = SnapshotStore::open(data.path(), None, Offload::Threads, empty(), None).unwrap_err();
     assert!(error.to_string().contains("has format version 99"), "{error}");
     assert!(path.exists());
 }
@@ -227,7 +257,7 @@ fn snapshot_of_another_format_is_refused_and_kept() {
 #[tokio::test]
 async fn received_snapshot_is_verified_before_installation() {
     let from = tempfile::tempdir().unwrap();
-    let (sender, _) = SnapshotStore::open(from.path(), None, Offload::Threads, empty()).unwrap();
+    let (sender, _) = SnapshotStore::open(from.path(), None, Offload::Threads, empty(), None).unwrap();
     let file = sender.write(&state(50, 3_000), &meta(50)).unwrap();
     let (mut open, size) = file.open().await.unwrap();
     let bytes = open.read(usize::try_from(size).unwrap()).await.unwrap();
@@ -237,7 +267,7 @@ async fn received_snapshot_is_verified_before_installation() {
     );
 
     let to = tempfile::tempdir().unwrap();
-    let (receiver, _) = SnapshotStore::open(to.path(), None, Offload::Threads, empty()).unwrap();
+    let (receiver, _) = SnapshotStore::open(to.path(), None, Offload::Threads, empty(), None).unwrap();
     let torn = receive(to.path(), &bytes[..bytes.len() - 3], &receiver, &meta(50)).await;
     assert!(torn.unwrap_err().to_string().contains("it is truncated"));
     receive(to.path(), &bytes, &receiver, &meta(49))
@@ -253,7 +283,7 @@ async fn received_snapshot_is_verified_before_installation() {
     assert_eq!(restored.state.content_digest(), state(50, 3_000).content_digest());
     assert_eq!(receiver.newest().unwrap().0, meta(50));
     assert!(files(to.path(), "part").is_empty());
-    let (_, again) = SnapshotStore::open(to.path(), Some(id(50)), Offload::Threads, empty()).unwrap();
+    let (_, again) = SnapshotStore::open(to.path(), Some(id(50)), Offload::Threads, empty(), None).unwrap();
     assert_eq!(again.unwrap().meta, meta(50));
 }
 
@@ -274,7 +304,7 @@ async fn receive(
 #[tokio::test]
 async fn damaged_snapshot_is_not_sent_and_is_replaced() {
     let data = tempfile::tempdir().unwrap();
-    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty()).unwrap();
+    let (store, _) = SnapshotStore::open(data.path(), None, Offload::Threads, empty(), None).unwrap();
     let file = store.write(&state(50, 3_000), &meta(50)).unwrap();
     file.open().await.unwrap();
     assert!(!store.set_damaged_aside().unwrap());
