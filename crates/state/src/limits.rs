@@ -182,6 +182,9 @@ pub const MAX_HOMES_EACH: usize = 100;
 pub const MAX_UNKNOWN_HOMES: usize = 10_000;
 /// Retention of ended sessions with their temporary homes, and of ended commands.
 pub const ENDED_RETENTION_MS: u64 = 24 * 3_600_000;
+/// Retention of a completed command that the cluster has sent for a session. It takes as much memory as the session, whose record
+/// has the outcome.
+pub const ROUTINE_RETENTION_MS: u64 = 3_600_000;
 /// Retention of the homes of a deleted user.
 pub const ORPHAN_RETENTION_MS: u64 = 30 * 24 * 3_600_000;
 /// Maximum number of commands. Beyond it, the command that ended first is deleted.

@@ -56,7 +56,7 @@ impl State {
         let token = index.token_expiry.get_min().cloned();
         let key = self.recorded.oldest();
         let oldest = [
-            command.map(|(at, id)| (at.plus(ENDED_RETENTION_MS), Expired::Command(id))),
+            command.map(|(at, id)| (at, Expired::Command(id))),
             rollout.map(|(at, name)| (at.plus(ENDED_RETENTION_MS), Expired::Rollout(name))),
             session
                 .and_then(|(_, name)| Some((self.kept_until(self.session(&name)?)?, Expired::Session(name)))),

@@ -90,7 +90,7 @@ pub(crate) struct Indexes {
     /// Commands with custom actions by their sender, including ended ones. Without those of rollouts.
     pub(crate) by_sender: OrdMap<UserId, OrdMap<QueuePosition, CommandId>>,
     pub(crate) texts: Texts,
-    /// Ended commands by [`Command::kept_since`].
+    /// Ended commands by [`Command::kept_until`].
     pub(crate) ended_commands: OrdSet<(Timestamp, CommandId)>,
     pub(crate) rollouts: Rollouts,
     pub(crate) homes_of_user: OrdMap<UserId, OrdMap<HomeName, HomeId>>,
@@ -347,7 +347,7 @@ impl Indexes {
             (None, None) => {}
         }
         let new = new.map(Arc::as_ref);
-        let end = |command: &Command| Some((command.kept_since()?, command.id.clone()));
+        let end = |command: &Command| Some((command.kept_until()?, command.id.clone()));
         change_in_set(&mut self.ended_commands, old.and_then(end), new.and_then(end));
         self.change_sent_command(old, new);
         self.change_open_command(old, new);

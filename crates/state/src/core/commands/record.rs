@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::NO_CONNECTION;
 use super::execution::record::{Execution, Stop, StopCause};
 use crate::limits::{
-    ABANDONED_TIMEOUT_MS, CUSTOM_ACTION_TIMEOUT_MS, HIBERNATE_TIMEOUT_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS,
-    WAKE_TIMEOUT_MS,
+    ABANDONED_TIMEOUT_MS, CUSTOM_ACTION_TIMEOUT_MS, ENDED_RETENTION_MS, HIBERNATE_TIMEOUT_MS,
+    ROUTINE_RETENTION_MS, START_TIMEOUT_MS, STOP_TIMEOUT_MS, WAKE_TIMEOUT_MS,
 };
 use crate::store::record::{OVERHEAD, Record};
 use crate::time::{Correct, Correction, Deadline, Timestamp};
@@ -163,12 +163,18 @@ impl Command {
         Some(self.backoff()?.after(ABANDONED_TIMEOUT_MS))
     }
 
-    /// Returns the start of its retention. A command of a rollout has none, because it is removed with that.
-    pub(crate) fn kept_since(&self) -> Option<Timestamp> {
+    /// Returns the end of its retention. A command of a rollout has none, because it is removed with that.
+    pub(crate) fn kept_until(&self) -> Option<Timestamp> {
         if self.rollout().is_some() {
             return None;
         }
-        self.state.ended_at()
+        let is_routine = self.custom().is_none() && matches!(self.state, CommandState::Completed { .. });
+        let retention = if is_routine {
+            ROUTINE_RETENTION_MS
+        } else {
+            ENDED_RETENTION_MS
+        };
+        Some(self.state.ended_at()?.plus(retention))
     }
 
     /// Returns the request to stop its current run.

@@ -48,7 +48,7 @@ impl CommandIndexBuilder {
         index.change_sent_command(None, Some(command));
         index.change_open_command(None, Some(command));
         self.ended
-            .extend(command.kept_since().map(|at| (at, command.id.clone())));
+            .extend(command.kept_until().map(|at| (at, command.id.clone())));
         self.by_position.push((record.seq, record.clone()));
     }
 
