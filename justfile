@@ -90,6 +90,13 @@ bench-fleet *ARGS:
     tests/support/install.sh salt
     target/tools/salt/venv/bin/python -B benches/fleet.py --regent target/release/regent {{ARGS}}
 
+# Time each feature through REST, the command line, Python and Rust.
+bench-surface *ARGS:
+    cargo build --release --locked --package regent --package regent-bench-client
+    tests/support/install.sh python
+    target/tools/python/venv/bin/python -B benches/surface.py --regent target/release/regent \
+        --rust-client target/release/regent-bench-client {{ARGS}}
+
 # Draw the chart of docs/reference/performance.md from the last results of bench-etcd, bench-cloud, bench-nats and bench-nomad.
 bench-chart:
     benches/chart.py --etcd benches/load/target/report/bench.json benches/load/target/report/cloud-*/bench.json \
