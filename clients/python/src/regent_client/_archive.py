@@ -13,7 +13,7 @@ import stat
 import tarfile
 import tempfile
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from pathlib import Path
 
 from ._transport import log
@@ -21,6 +21,9 @@ from .errors import StreamError, UnsafeArchive, _from_response
 
 BLOCK = 512
 CHUNK_BYTES = 1 << 20
+FIRST_CHUNK_BYTES = 64 << 10
+# A smaller file is written without a thread, which would take longer than the write.
+MIN_THREAD_BYTES = 64 << 10
 MAX_EXTENDED_HEADER_BYTES = 64 << 10
 MAX_RESULT_BYTES = 16 << 10
 MAX_DEPTH = 128
@@ -151,11 +154,7 @@ async def _extract_into(archive: Reader, root: Path, max_files: int) -> None:
                 path.mkdir()
                 folders.append((path, entry.mode))
             elif entry.isreg():
-                with open(
-                    os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, entry.mode & 0o755 | 0o600), "wb"
-                ) as file:
-                    async for chunk in archive.content(entry):
-                        await asyncio.to_thread(file.write, chunk)
+                await _store(archive, entry, path)
             elif entry.islnk():
                 os.link(locate(entry.linkname), path)
             elif entry.issym() and _stays_inside(entry.linkname, len(path.relative_to(root).parts) - 1):
@@ -178,6 +177,15 @@ async def _extract_into(archive: Reader, root: Path, max_files: int) -> None:
         raise UnsafeArchive(f"cannot create an entry of the archive: {error}") from error
 
 
+async def _store(archive: Reader, entry: tarfile.TarInfo, path: Path) -> None:
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, entry.mode & 0o755 | 0o600), "wb") as file:
+        async for chunk in archive.content(entry):
+            if entry.size < MIN_THREAD_BYTES:
+                file.write(chunk)
+            else:
+                await asyncio.to_thread(file.write, chunk)
+
+
 def _stays_inside(link: str, depth: int) -> bool:
     """Allows `..` only at the start. After a name, which may be another link, its effect is unknown."""
     parts = [part for part in link.split("/") if part not in ("", ".")]
@@ -195,24 +203,43 @@ async def pack_bytes(name: str, data: bytes, mode: int) -> AsyncGenerator[bytes,
 
 async def pack_path(name: str, source: Path) -> AsyncGenerator[bytes, None]:
     """Packs a file or folder. Follows a link only if it is `source` itself."""
-    pending = [(name, source.resolve())]
+    # One step of a thread for each chunk: a step for each file would take longer than most files.
+    chunks = _in_chunks(_pack_entries(name, os.path.realpath(source)))
+    while chunk := await asyncio.to_thread(next, chunks, b""):
+        yield chunk
+
+
+def _in_chunks(parts: Iterator[bytes]) -> Iterator[bytes]:
+    """Joins small parts. The first chunks are smaller, so that the session can begin to extract."""
+    joined, size, limit = [], 0, FIRST_CHUNK_BYTES
+    for part in parts:
+        joined.append(part)
+        size += len(part)
+        if size >= limit:
+            yield b"".join(joined)
+            joined, size, limit = [], 0, min(2 * limit, CHUNK_BYTES)
+    yield b"".join(joined)
+
+
+def _pack_entries(name: str, source: str) -> Iterator[bytes]:
+    pending = [(name, source)]
     while pending:
-        await asyncio.sleep(0)
         name, path = pending.pop()
-        info = path.lstat()
+        info = os.lstat(path)
         if stat.S_ISDIR(info.st_mode):
             yield _header(name, tarfile.DIRTYPE, info.st_mode, info.st_mtime)
-            pending += [(f"{name}/{child.name}", child) for child in path.iterdir()]
+            pending += [(f"{name}/{child}", os.path.join(path, child)) for child in os.listdir(path)]
         elif stat.S_ISLNK(info.st_mode):
             yield _header(name, tarfile.SYMTYPE, info.st_mode, info.st_mtime, link=os.readlink(path))
         elif stat.S_ISREG(info.st_mode):
-            with path.open("rb") as file:
+            with open(path, "rb", buffering=0) as file:
                 yield _header(name, tarfile.REGTYPE, info.st_mode, info.st_mtime, left := info.st_size)
                 while left:
-                    if not (chunk := await asyncio.to_thread(file.read, min(left, CHUNK_BYTES))):
+                    if not (chunk := file.read(min(left, CHUNK_BYTES))):
                         raise OSError(f"{path} became shorter during the upload")
                     left -= len(chunk)
-                    yield chunk + bytes(0 if left else -info.st_size % BLOCK)
+                    yield chunk
+            yield bytes(-info.st_size % BLOCK)
         else:
             log.warning("skipped %s: a special file", path)
     yield END
