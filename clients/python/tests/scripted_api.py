@@ -49,7 +49,10 @@ async def scripted(*answers: dict[str, Any] | web.Response | None) -> AsyncItera
         reply = answers[len(requests) - 1]
         if reply is None:
             await asyncio.Event().wait()
-        return reply if isinstance(reply, web.Response) else web.json_response(reply)
+        if isinstance(reply, web.Response):
+            return reply
+        revision = reply.get("revision", 0)
+        return web.json_response(reply, headers={"ETag": f'"{revision}"', "X-Regent-Index": str(revision)})
 
     async with serving(answer) as client:
         yield client, requests

@@ -8,7 +8,7 @@ from aiohttp import web
 from cluster import PATIENCE
 from scripted_api import problem, scripted, serving
 
-from regent_client import _transport, _waiting, errors
+from regent_client import _rollouts, _transport, _waiting, errors
 from regent_client.records import CommandProgress, RolloutCounts
 
 OPEN = {"commandId": "c", "status": "sent", "completedAt": None, "revision": 1}
@@ -19,7 +19,7 @@ async def test_send_is_one_request_with_only_the_fields_that_are_set() -> None:
     async with scripted(COMPLETED, COMPLETED) as (client, requests):
         assert await client.commands.send("a", "work") == 7
         assert await client.commands.send("a", "work", 0, expires_in=2, timeout=0.5, max_attempts=1) == 7
-    assert [request.line for request in requests] == ["POST wait=5s"] * 2
+    assert [request.line for request in requests] == ["POST wait=5000ms"] * 2
     assert requests[0].body == {"action": "work"}
     limits = {"expiresIn": "2000ms", "timeout": "500ms", "maxAttempts": 1}
     assert requests[1].body == {"action": "work", "payload": 0, **limits}
@@ -37,7 +37,7 @@ async def test_waiting_survives_a_frozen_node_and_an_election(monkeypatch: pytes
     monkeypatch.setattr(_waiting, "ATTEMPT_TIMEOUT", 2)
     async with scripted(None, OPEN, problem(503, "no_leader"), OPEN, COMPLETED) as (client, requests):
         assert await client.commands.send("a", "work") == 7
-    assert [request.line for request in requests] == ["POST wait=0s"] * 2 + ["GET wait=0s"] * 3
+    assert [request.line for request in requests] == ["POST wait=0ms"] * 2 + ["GET wait=0ms"] * 3
     assert requests[0].key and requests[0].key == requests[1].key
 
 
@@ -45,7 +45,7 @@ async def test_refused_wait_is_repeated_without_it() -> None:
     answers = problem(429, "busy"), OPEN, problem(400, "invalid_request"), OPEN, COMPLETED
     async with scripted(*answers) as (client, requests):
         assert await client.commands.send("a", "work") == 7
-    assert [request.line for request in requests] == ["POST wait=5s", "POST", "GET wait=5s", "GET", "GET wait=5s"]
+    assert [request.line for request in requests] == ["POST wait=5000ms", "POST", "GET wait=5000ms", "GET", "GET wait=5000ms"]
     assert requests[0].key == requests[1].key
 
 
@@ -68,7 +68,7 @@ async def test_each_progress_is_reported_once() -> None:
     async with scripted(OPEN, *changes, {**COMPLETED, "progress": second}) as (client, requests):
         assert await client.commands.send("a", "work", on_progress=seen.append) == 7
     assert [progress["message"] for progress in seen] == ["first", "second"]
-    assert [request.line for request in requests] == ["POST"] + [f"GET wait=5s&changedAfter={n}" for n in (1, 2, 3)]
+    assert [request.line for request in requests] == ["POST"] + [f"GET wait=5000ms&changedAfter={n}" for n in (1, 2, 3)]
 
 
 async def test_many_sends_need_few_connections(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -103,7 +103,7 @@ async def test_rollout_is_one_request_with_only_the_fields_that_are_set() -> Non
     async with scripted(running, completed) as (client, requests):
         assert await client.rollouts.start("work", region="eu") == running
         assert await client.rollouts.start("work", 0, labels={"a": "b"}, max_failures=0, wait=True) == completed
-    assert [request.line for request in requests] == ["POST", "POST wait=5s"]
+    assert [request.line for request in requests] == ["POST", "POST wait=5000ms"]
     assert requests[0].body == {"action": "work", "region": "eu"}
     assert requests[1].body == {"action": "work", "payload": 0, "labels": {"a": "b"}, "maxFailures": 0}
 
@@ -116,18 +116,30 @@ async def test_halted_rollout_raises_after_its_last_command(monkeypatch: pytest.
         with pytest.raises(errors.RolloutFailed, match="r has halted: of 2 agents, 1 completed, 1 failed") as failure:
             await client.rollouts.start("work", region="eu", wait=True)
     assert failure.value.record == settled
-    assert [request.line for request in requests] == ["POST wait=0s"] * 2 + ["GET wait=0s"] * 2
+    assert [request.line for request in requests] == ["POST wait=0ms"] * 2 + ["GET wait=0ms"] * 2
     assert requests[0].key and requests[0].key == requests[1].key
 
 
-async def test_rollout_reports_counts_and_unavailable_agents(caplog: pytest.LogCaptureFixture) -> None:
+async def test_rollout_reports_counts_and_unavailable_agents(caplog, monkeypatch) -> None:
+    monkeypatch.setattr(_rollouts, "CHANGE_INTERVAL", 4)
     stalled = [rollout("running", revision, completed=1, waiting=1, unavailable=1) for revision in (1, 2)]
     seen: list[RolloutCounts] = []
     async with scripted(*stalled, rollout("completed", 3, completed=2)) as (client, requests):
         await client.rollouts.wait("r", on_progress=seen.append)
     assert [counts["completed"] for counts in seen] == [1, 2]
-    assert [request.line for request in requests] == ["GET"] + [f"GET wait=5s&changedAfter={n}" for n in (1, 2)]
+    # After a quick change, the next request waits only for the end.
+    assert [request.line for request in requests] == ["GET", "GET wait=5000ms&changedAfter=1", "GET wait=4000ms"]
     assert caplog.messages == ["rollout r waits until tomorrow for 1 agents that are offline or cordoned"]
+
+
+async def test_session_is_read_again_only_after_a_change() -> None:
+    def session(state, revision):
+        return {"name": "s", "id": 1, "state": state, "revision": revision}
+
+    answers = session("running", 4), session("running", 4), session("terminating", 7), session("terminated", 9)
+    async with scripted(*answers) as (client, requests):
+        await (await client.sessions.get("s")).wait("terminated")
+    assert [request.line for request in requests[2:]] == [f"GET wait=5000ms&changedAfter={n}" for n in (4, 7)]
 
 
 async def test_list_follows_its_cursor() -> None:

@@ -132,4 +132,4 @@ async def test_login_of_the_command_line_works_over_mutual_tls(tmp_path: Path) -
             with pytest.raises(errors.Forbidden):
                 await client.request("DELETE", "/users/admin")
             with pytest.raises(errors.NotFound, match="session_not_found"):
-                await AsyncSession(client._transport, {"name": "none"}).exec(["true"])
+                await AsyncSession(client._transport, client._waiter, {"name": "none"}).exec(["true"])

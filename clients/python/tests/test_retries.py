@@ -78,14 +78,14 @@ async def test_with_block_deletes_on_nodes_of_both_versions(knows_erase: bool) -
         return web.json_response({})
 
     def use_blocking_session(url: str) -> None:
-        with Client(url, "token") as client, Session(AsyncSession(client._inner._transport, record)) as session:
+        with Client(url, "token") as client, Session(AsyncSession(client._inner._transport, client._inner._waiter, record)) as session:
             session.delete()
 
     record = {"name": "s", "id": 7}
     application = web.Application()
     application.router.add_delete("/api/v1/sessions/s", delete)
     async with Server(application) as server, AsyncClient(url := f"127.0.0.1:{server.port}", "token") as client:
-        async with AsyncSession(client._transport, record) as session:
+        async with AsyncSession(client._transport, client._waiter, record) as session:
             await session.delete()
         await asyncio.to_thread(use_blocking_session, url)
     assert accepted == ["id=7", "id=7&erase=true" if knows_erase else "id=7"] * 2

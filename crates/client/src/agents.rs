@@ -10,6 +10,7 @@ use regent_types::auth::ApiToken;
 
 use crate::page::{Page, fetch_all};
 use crate::request::{ApiRequest, RetryPolicy};
+use crate::waiting::Waiting;
 use crate::{Client, Error};
 
 /// Filter for lists of agents. The default matches all agents.
@@ -97,6 +98,20 @@ impl Client {
     /// [`Code::AgentNotFound`]; [`Code::Forbidden`] unless the caller is this agent, one of its senders or an operator.
     pub async fn agent(&self, id: &AgentId) -> Result<Agent, Error> {
         self.fetch(ApiRequest::get(["agents", id.as_str()])).await
+    }
+
+    /// Waits until an agent meets a condition, without a time limit. The node reports each change while a drain is under way.
+    ///
+    /// # Errors
+    /// Those of [`Client::agent`].
+    pub async fn wait_for_agent(
+        &self,
+        id: &AgentId,
+        condition: impl FnMut(&Agent) -> bool,
+    ) -> Result<Agent, Error> {
+        Waiting::new(self, ApiRequest::get(["agents", id.as_str()]))
+            .until(condition)
+            .await
     }
 
     /// Deletes an agent and its tokens. Fails if the agent has sessions, unless `force` is set; then they become

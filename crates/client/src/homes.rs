@@ -12,6 +12,7 @@ use regent_types::{AgentId, HomeName, SnapshotName, UserName};
 
 use crate::page::fetch_all;
 use crate::request::ApiRequest;
+use crate::waiting::Waiting;
 use crate::{Client, Error};
 
 /// Timeout for the beginning of an export, which may wait for others.
@@ -80,6 +81,20 @@ impl Client {
     pub async fn home(&self, name: &HomeName, user: Option<&UserName>) -> Result<Home, Error> {
         self.fetch(ApiRequest::get(["homes", name.as_str()]).query(owner(user)))
             .await
+    }
+
+    /// Waits until a home meets a condition, without a time limit. The node reports each change while the home has a `transfer`.
+    ///
+    /// # Errors
+    /// Those of [`Client::home`].
+    pub async fn wait_for_home(
+        &self,
+        name: &HomeName,
+        user: Option<&UserName>,
+        condition: impl FnMut(&Home) -> bool,
+    ) -> Result<Home, Error> {
+        let request = ApiRequest::get(["homes", name.as_str()]).query(owner(user));
+        Waiting::new(self, request).until(condition).await
     }
 
     /// Moves a persistent or saved home to the trash for 7 days. Deletes any other one for good.

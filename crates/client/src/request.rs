@@ -23,6 +23,7 @@ pub(crate) enum RetryPolicy {
 }
 
 /// A request to the REST API.
+#[derive(Clone)]
 pub(crate) struct ApiRequest {
     pub(crate) method: Method,
     path: Vec<String>,
@@ -78,6 +79,10 @@ impl ApiRequest {
 
     pub(crate) fn delete<const N: usize>(path: [&str; N]) -> Self {
         Self::new(Method::DELETE, path)
+    }
+
+    pub(crate) fn path(&self) -> String {
+        self.path.join("/")
     }
 
     /// Makes the path relative to the root of the server instead of `/api/v1`.

@@ -83,7 +83,7 @@ impl Client {
         changed_after: Option<Revision>,
         is_done: impl Fn(&Rollout) -> bool,
     ) -> Result<Rollout, Error> {
-        let mut waiting = Waiting::new(self, ["rollouts", name.as_str()]);
+        let mut waiting = Waiting::new(self, ApiRequest::get(["rollouts", name.as_str()]));
         loop {
             let rollout = waiting.next(changed_after).await?.json()?;
             if is_done(&rollout) {

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use regent_dial::Backoff;
-
 #[cfg(doc)]
 use regent_types::Code;
 use regent_types::observe::{SessionUsage, Timeline};
@@ -16,11 +14,9 @@ use reqwest::Method;
 
 use crate::page::{Page, fetch_all};
 use crate::request::{ApiRequest, RetryPolicy};
+use crate::waiting::Waiting;
 use crate::{Client, Error};
 
-/// Delay before a starting session is read again. Doubles each time. A process starts in about this time.
-pub(crate) const MIN_POLL_INTERVAL: Duration = Duration::from_millis(15);
-pub(crate) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time that a measurement takes at most on a healthy agent.
 const MEASUREMENT_DURATION: Duration = Duration::from_secs(3);
 
@@ -106,7 +102,7 @@ impl Client {
         }
     }
 
-    /// Reads the session with this name and id until it meets a condition, without a time limit.
+    /// Waits until the session with this name and id meets a condition, without a time limit. The node reports each change.
     ///
     /// # Errors
     /// [`Error::SessionReplaced`], and those of [`Client::session`].
@@ -116,17 +112,14 @@ impl Client {
         id: SessionId,
         mut condition: impl FnMut(&Session) -> bool,
     ) -> Result<Session, Error> {
-        let mut intervals = Backoff::new(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
-        loop {
-            let session = self.session(name).await?;
-            if session.id != id {
-                return Err(Error::SessionReplaced(session.name));
-            }
-            if condition(&session) {
-                return Ok(session);
-            }
-            tokio::time::sleep(intervals.next_ceiling()).await;
+        let waiting = Waiting::new(self, ApiRequest::get(["sessions", name.as_str()]));
+        let session = waiting
+            .until(|session: &Session| session.id != id || condition(session))
+            .await?;
+        if session.id != id {
+            return Err(Error::SessionReplaced(session.name));
         }
+        Ok(session)
     }
 
     /// Measures CPU, memory and processes of a session. Takes one or two seconds, and does not wake the session.

@@ -8,6 +8,7 @@ use regent_types::machine::{JoinCheck, JoinMachine, JoinedMachine};
 use reqwest::Method;
 
 use crate::request::{ApiRequest, RetryPolicy};
+use crate::waiting::Waiting;
 use crate::{Client, Error};
 
 impl Client {
@@ -72,6 +73,17 @@ impl Client {
     /// [`Code::Forbidden`] for callers other than admins; [`Code::WrongState`] if they are not set.
     pub async fn browser_access(&self) -> Result<BrowserAccess, Error> {
         self.fetch(ApiRequest::get(["cluster", "browser-access"])).await
+    }
+
+    /// Waits until the certificate for browsers is issued, or its order has failed.
+    ///
+    /// # Errors
+    /// Those of [`Client::browser_access`].
+    pub async fn wait_for_browser_certificate(&self) -> Result<BrowserAccess, Error> {
+        let has_ended = |access: &BrowserAccess| !access.is_renewing || access.error.is_some();
+        Waiting::new(self, ApiRequest::get(["cluster", "browser-access"]))
+            .until(has_ended)
+            .await
     }
 
     /// Sets the names and the certificate for browsers.

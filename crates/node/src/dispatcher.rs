@@ -42,6 +42,7 @@ pub async fn run(
         for agent in &targets.agents {
             registry.wake(agent);
         }
+        records.wake(&Watched::Any);
         for record in &targets.records {
             records.wake(record);
         }

@@ -1,4 +1,4 @@
-//! Wakes the requests that wait for a command or a rollout, each only for its own. Otherwise every commit would wake all of them.
+//! Wakes the requests that wait for a record. Those for a command or a rollout are the most, and are woken only for their own.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,6 +13,8 @@ pub enum Watched {
     Command(CommandId),
     /// Also woken by the events of its commands.
     Rollout(RolloutName),
+    /// Woken by every commit. For a condition that depends on several tables, or on changes without an event.
+    Any,
 }
 
 /// Records for which requests wait at this node. Cheap to clone.

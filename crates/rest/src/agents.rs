@@ -14,10 +14,11 @@ use futures::future::join_all;
 use regent_node::api::error::{ApiError, Result, find};
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
 use regent_node::api::paging::Keys;
-use regent_node::api::query::{Name, NoQuery, Query, Read, parse_with_repeated};
+use regent_node::api::query::{Name, NoQuery, Query, parse_with_repeated};
 use regent_node::api::{Api, registration, response, validate};
 use regent_node::auth::caller::AuthenticatedCaller;
 use regent_node::ids;
+use regent_node::record_watch::{RecordWatch, Watched};
 use regent_node::request::{Committed, ReadRequest, ReadView, WriteRequest};
 use regent_state::operation::{CreateToken, Guarded};
 use regent_state::record::{self, AgentSelector, Scheduling, Subject};
@@ -28,9 +29,11 @@ use regent_types::{AgentId, Cpu, Memory, Revision, Time, agent as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use crate::homes::save_status::is_drained;
 use crate::search::Search;
 use crate::unchanged;
 use crate::users::{allocated, current_names};
+use crate::wait::GetQuery;
 
 regent_node::list_query! {
     /// Query of `GET /agents`, without the labels.
@@ -124,16 +127,27 @@ fn parse_labels(pairs: &[String]) -> Result<record::Labels> {
 ///
 /// Requires the role operator, the agent's own token, or one of its senders. A sender gets neither the users that it lists, nor the addresses
 /// of its replicas.
+/// `wait` waits for the end of a drain.
 #[utoipa::path(get, path = "/api/v1/agents/{id}", tag = "agents", operation_id = "getAgent",
-    params(("id" = AgentId, Path, description = "Agent id"), Read),
+    params(("id" = AgentId, Path, description = "Agent id"), GetQuery),
     responses((status = 200, description = "The agent", body = api::Agent), ReadProblems))]
 pub(super) async fn get(
     request: ReadRequest,
     Name(id): Name<AgentId>,
-    Query(read): Query<Read>,
+    Query(query): Query<GetQuery>,
+    State(watch): State<RecordWatch>,
 ) -> Result<Response> {
-    let snapshot = request.view(read).await?;
-    snapshot.authorize(Permission::ReadAgent(&id))?;
+    let authorize = |snapshot: &ReadView| snapshot.authorize(Permission::ReadAgent(&id));
+    let is_settled = |state: &regent_state::State| {
+        let agent = state.agent(&id);
+        agent.is_none_or(|agent| {
+            !agent.is_draining() || query.is_newer(agent.changed) || is_drained(state, agent)
+        })
+    };
+    let snapshot = query
+        .view(&request, &watch, Watched::Any, &authorize, &is_settled)
+        .await?;
+    authorize(&snapshot)?;
     let record = find::<record::Agent>(snapshot.state(), &id)?;
     let mut body = live_views(&request, &snapshot, &[record]).await.remove(0);
     if snapshot.may(Permission::ReadAgentDetails(&id)) {

@@ -10,7 +10,7 @@ use axum::response::Response;
 use regent_node::api::error::{ApiError, Result, find};
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
 use regent_node::api::paging::Keys;
-use regent_node::api::query::{Consistency, Name, NoQuery, Query, Read};
+use regent_node::api::query::{Name, NoQuery, Query};
 use regent_node::api::{response, validate};
 use regent_node::ids;
 use regent_node::record_watch::{RecordWatch, Watched};
@@ -27,7 +27,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use crate::search::Search;
-use crate::wait::Wait;
+use crate::wait::{GetQuery, Wait};
 
 regent_node::list_query! {
     /// Query of `GET /commands`.
@@ -159,70 +159,6 @@ fn parse_seq(key: &str) -> Option<(Revision, u32)> {
     Some((revision.parse().ok()?, number.parse().ok()?))
 }
 
-/// Query of a read of a command or a rollout.
-#[derive(Debug, Deserialize, IntoParams)]
-#[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
-pub(super) struct GetQuery {
-    /// `linearizable` (default) sees every write acknowledged before the request. `stale` reads the state of this node,
-    /// even without a quorum.
-    #[serde(default)]
-    #[param(inline)]
-    consistency: Consistency,
-    /// Minimum revision to read, such as the `X-Regent-Index` of an earlier response.
-    min_index: Option<Revision>,
-    /// Answer when it has ended, but after this time at the latest: up to `5m` [default: immediately]. Check `status` in
-    /// the response.
-    #[param(value_type = Option<String>, example = "30s")]
-    wait: Option<HumanDuration>,
-    /// With `wait`, also answer when its `revision` is above this one, for example after new progress.
-    #[serde(rename = "changedAfter")]
-    changed_after: Option<Revision>,
-}
-
-impl GetQuery {
-    /// Returns true if the caller waits for any change, and has not seen this revision.
-    pub(super) fn is_newer(&self, changed: Revision) -> bool {
-        self.changed_after.is_some_and(|seen| changed > seen)
-    }
-
-    /// Returns the `reply` for the first state that is settled, or for the latest one at the end of the wait.
-    pub(super) async fn answer(
-        &self,
-        request: &ReadRequest,
-        watch: &RecordWatch,
-        watched: Watched,
-        is_settled: &(dyn Fn(&State) -> bool + Sync),
-        reply: &(dyn Fn(&ReadView) -> Result<Response> + Sync),
-    ) -> Result<Response> {
-        let read = Read {
-            consistency: self.consistency,
-            min_index: self.min_index,
-        };
-        let wait = Wait::admit(self.wait, request.caller())?;
-        let snapshot = request.view(read).await?;
-        let response = reply(&snapshot)?;
-        let Some(wait) = wait else {
-            return Ok(response);
-        };
-        if is_settled(snapshot.state()) {
-            return Ok(response);
-        }
-
-        // A request that waits must keep neither a response nor an old state in memory.
-        let revision = snapshot.revision();
-        drop((response, snapshot));
-        let changes = &mut watch.subscribe(watched).changes;
-        match wait
-            .until(&request.api, request.caller(), changes, revision, is_settled)
-            .await
-        {
-            Some(latest) => reply(&latest),
-            None => reply(&request.view(read).await?),
-        }
-    }
-}
-
 /// Get a command
 ///
 /// Requires the command's sender, the user of its session, or an operator.
@@ -235,17 +171,23 @@ pub(super) async fn get(
     Query(query): Query<GetQuery>,
     Handle(watch): Handle<RecordWatch>,
 ) -> Result<Response> {
-    let reply = |snapshot: &ReadView| {
-        let record = find::<record::Command>(snapshot.state(), &id)?;
-        snapshot.authorize(Permission::ReadCommand(record))?;
-        Ok(snapshot.record(record.changed, &current_view(record, snapshot.state())))
-    };
+    let authorize = |snapshot: &ReadView| readable(snapshot, &id).map(drop);
     let is_settled = |state: &State| {
         let command = state.command(&id);
         command.is_none_or(|command| command.state.is_final() || query.is_newer(command.changed))
     };
     let watched = Watched::Command(id.clone());
-    query.answer(&request, &watch, watched, &is_settled, &reply).await
+    let snapshot = query
+        .view(&request, &watch, watched, &authorize, &is_settled)
+        .await?;
+    let record = readable(&snapshot, &id)?;
+    Ok(snapshot.record(record.changed, &current_view(record, snapshot.state())))
+}
+
+fn readable<'a>(snapshot: &'a ReadView, id: &CommandId) -> Result<&'a record::Command> {
+    let record = find::<record::Command>(snapshot.state(), id)?;
+    snapshot.authorize(Permission::ReadCommand(record))?;
+    Ok(record)
 }
 
 /// Query of a request that sends a command or a rollout.

@@ -6,23 +6,27 @@ pub(crate) mod snapshots;
 
 use std::sync::Arc;
 
+use axum::extract::State as Handle;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::Result;
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
 use regent_node::api::paging::{self};
-use regent_node::api::query::{Name, Query, Read};
+use regent_node::api::query::{Name, Query};
 use regent_node::api::response;
 use regent_node::auth::caller::AuthenticatedCaller;
-use regent_node::request::{Committed, ReadRequest, WriteRequest};
+use regent_node::record_watch::{RecordWatch, Watched};
+use regent_node::request::{Committed, ReadRequest, ReadView, WriteRequest};
 use regent_state::operation::{Guarded, HomePath};
 use regent_state::record::{self, HomeState};
 use regent_state::{Operation, Permission, Record as _, State};
+use regent_types::duration::HumanDuration;
 use regent_types::{AgentId, HomeName, Revision, UserName, home as api};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
 use crate::unchanged;
+use crate::wait::GetQuery;
 
 regent_node::list_query! {
     /// Query of `GET /homes`.
@@ -124,24 +128,58 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListHomes>) -
     Ok(snapshot.json(&body))
 }
 
+/// Query of `GET /homes/{name}`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct GetHome {
+    /// Owner of the home [default: the caller]. Not needed if the name contains `~`.
+    user: Option<UserName>,
+    /// Answer when it has no `transfer`, but after this time at the latest: up to `5m` [default: immediately]. Check the response.
+    #[param(value_type = Option<String>, example = "30s")]
+    wait: Option<HumanDuration>,
+    /// With `wait`, also answer when the home or its saves have changed after this revision, such as the `X-Regent-Index` of an
+    /// earlier response.
+    changed_after: Option<Revision>,
+}
+
 /// Get a home
 ///
 /// Requires its owner or an operator. A home without an owner requires an admin.
 #[utoipa::path(get, path = "/api/v1/homes/{name}", tag = "homes", operation_id = "getHome",
-    params(("name" = HomeName, Path, description = "Name of the home"), Owner),
+    params(("name" = HomeName, Path, description = "Name of the home"), GetHome),
     responses((status = 200, description = "The home", body = api::Home), ReadProblems))]
 pub(super) async fn get(
     request: ReadRequest,
     Name(name): Name<HomeName>,
-    Query(owner): Query<Owner>,
+    Query(query): Query<GetHome>,
+    Handle(watch): Handle<RecordWatch>,
 ) -> Result<Response> {
-    let snapshot = request.view(Read::default()).await?;
-    let path = owner.path(&snapshot.caller, name)?;
-    snapshot.authorize(Permission::ListHomes(Some(&path.user)))?;
-    let home = snapshot.state().find_home(&path)?;
-    snapshot.authorize(Permission::ReadHome(home))?;
+    let path = Owner { user: query.user }.path(request.caller(), name)?;
+    let query = GetQuery::new(query.wait, query.changed_after);
+    let authorize = |snapshot: &ReadView| readable(snapshot, &path).map(drop);
+    let is_settled = |state: &State| {
+        let Ok(home) = state.find_home(&path) else {
+            return true;
+        };
+        let transfer = state
+            .saves(&home.id)
+            .and_then(|saves| save_status::transfer(saves));
+        transfer.is_none() || query.is_newer(state.last_change_of(home))
+    };
+    let snapshot = query
+        .view(&request, &watch, Watched::Any, &authorize, &is_settled)
+        .await?;
+    let home = readable(&snapshot, &path)?;
     let body = view_in(snapshot.state(), home);
-    Ok(snapshot.record(home.changed, &body))
+    Ok(snapshot.record(snapshot.state().last_change_of(home), &body))
+}
+
+fn readable<'a>(snapshot: &'a ReadView, path: &HomePath) -> Result<&'a record::Home> {
+    snapshot.authorize(Permission::ListHomes(Some(&path.user)))?;
+    let home = snapshot.state().find_home(path)?;
+    snapshot.authorize(Permission::ReadHome(home))?;
+    Ok(home)
 }
 
 /// Query of `DELETE /homes/{name}`.

@@ -25,9 +25,9 @@ use regent_types::rollout::{self as api, RolloutAgentStatus, RolloutStatus};
 use regent_types::{AgentId, RolloutName, Time};
 use tokio::time::Instant;
 
-use crate::commands::{self, GetQuery, SendQuery};
+use crate::commands::{self, SendQuery};
 use crate::search::Search;
-use crate::wait::Wait;
+use crate::wait::{GetQuery, Wait};
 
 /// Time for which a rollout waits for unavailable agents, unless its sender sets another.
 const DEFAULT_EXPIRY_MS: u64 = 24 * 3_600_000;
@@ -170,16 +170,17 @@ pub(super) async fn get(
     Query(query): Query<GetQuery>,
     Handle(watch): Handle<RecordWatch>,
 ) -> Result<Response> {
-    let reply = |snapshot: &ReadView| {
-        let record = readable(snapshot, &name)?;
-        Ok(snapshot.record(record.changed, &current_view(record, snapshot.state())))
-    };
+    let authorize = |snapshot: &ReadView| readable(snapshot, &name).map(drop);
     let is_settled = |state: &State| {
         let rollout = state.rollout(&name);
         rollout.is_none_or(|rollout| rollout.is_settled() || query.is_newer(rollout.changed))
     };
     let watched = Watched::Rollout(name.clone());
-    query.answer(&request, &watch, watched, &is_settled, &reply).await
+    let snapshot = query
+        .view(&request, &watch, watched, &authorize, &is_settled)
+        .await?;
+    let record = readable(&snapshot, &name)?;
+    Ok(snapshot.record(record.changed, &current_view(record, snapshot.state())))
 }
 
 fn readable<'a>(snapshot: &'a ReadView, name: &RolloutName) -> Result<&'a record::Rollout> {

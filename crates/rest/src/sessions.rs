@@ -13,20 +13,22 @@ pub(crate) mod wait;
 
 use std::collections::HashMap;
 
+use axum::extract::State as Handle;
 use axum::http::StatusCode;
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result, find};
 use regent_node::api::openapi::{ReadProblems, WriteProblems};
-use regent_node::api::query::{Name, NoQuery, Query, Read};
+use regent_node::api::query::{Name, NoQuery, Query};
 use regent_node::api::{Api, response, validate};
 use regent_node::ids;
+use regent_node::record_watch::{RecordWatch, Watched};
 use regent_node::request::{Committed, ReadRequest, ReadView, WriteRequest};
 use regent_session_streams::browser::entry_link;
 use regent_session_streams::relay::listed_ports;
 use regent_session_streams::wake::{ended, next_action, other_request, session_of};
 use regent_state::operation::{CreateSession, PatchSession, SessionOperation};
 use regent_state::record::{self, Choices};
-use regent_state::{Operation, Outcome, Permission, RecordKind, Rejection, SessionFilter};
+use regent_state::{Operation, Outcome, Permission, RecordKind, Rejection, SessionFilter, State};
 use regent_types::session::{self as api, SessionState, WhenFull};
 use regent_types::{AgentId, Code, SessionId, SessionName, TemplateName, Time, UserName};
 use serde::Deserialize;
@@ -34,9 +36,9 @@ use utoipa::IntoParams;
 
 use crate::sessions::custom::Customization;
 use crate::sessions::view::{for_guest, program, view, view_in, with_url};
-use crate::sessions::wait::{CreateQuery, await_confirmed_end, settle};
+use crate::sessions::wait::{CreateQuery, await_confirmed_end, last_change, settle};
 use crate::templates::stored::{stored_on_host_lost, stored_restart};
-use crate::wait::Wait;
+use crate::wait::{GetQuery, Wait};
 
 /// Attempts to create a session with a generated name and an unchanged template. One almost always suffices.
 const ATTEMPTS: u32 = 4;
@@ -154,21 +156,26 @@ pub(super) async fn list(request: ReadRequest, Query(query): Query<ListSessions>
 /// Get a session
 ///
 /// Requires the session's user or an operator. Guests of a shared session see its state and address, without details.
+/// For `changedAfter`, a new connection of its agent also counts as a change.
 #[utoipa::path(get, path = "/api/v1/sessions/{name}", tag = "sessions", operation_id = "getSession",
-    params(("name" = SessionName, Path, description = "Session name"), Read),
+    params(("name" = SessionName, Path, description = "Session name"), GetQuery),
     responses((status = 200, description = "The session", body = api::Session), ReadProblems))]
 pub(super) async fn get(
     request: ReadRequest,
     Name(name): Name<SessionName>,
-    Query(read): Query<Read>,
+    Query(query): Query<GetQuery>,
+    Handle(watch): Handle<RecordWatch>,
 ) -> Result<Response> {
-    let snapshot = request.view(read).await?;
-    let record = find::<record::Session>(snapshot.state(), &name)?;
-    let is_guest =
-        !snapshot.may(Permission::ReadSession(record)) && snapshot.may(Permission::OpenSessionPage(record));
-    if !is_guest {
-        snapshot.authorize(Permission::ReadSession(record))?;
-    }
+    let authorize = |snapshot: &ReadView| readable(snapshot, &name).map(drop);
+    let is_settled = |state: &State| {
+        let session = state.session(&name);
+        session.is_none_or(|session| session.state.is_final() || query.is_newer(last_change(state, session)))
+    };
+    let snapshot = query
+        .view(&request, &watch, Watched::Any, &authorize, &is_settled)
+        .await?;
+    let record = readable(&snapshot, &name)?;
+    let is_guest = !snapshot.may(Permission::ReadSession(record));
     let active = last_activity(&request, &snapshot, std::slice::from_ref(&name)).await;
     let shown = view_in(
         snapshot.state(),
@@ -184,6 +191,15 @@ pub(super) async fn get(
         body.next = next_action(&request.api, snapshot.state(), &snapshot.caller, record);
     }
     Ok(snapshot.record(record.changed, &body))
+}
+
+/// Returns a session of which the caller is the user, an operator or a guest.
+fn readable<'a>(snapshot: &'a ReadView, name: &SessionName) -> Result<&'a record::Session> {
+    let record = find::<record::Session>(snapshot.state(), name)?;
+    if !snapshot.may(Permission::OpenSessionPage(record)) {
+        snapshot.authorize(Permission::ReadSession(record))?;
+    }
+    Ok(record)
 }
 
 /// Create a session

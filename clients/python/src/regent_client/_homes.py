@@ -9,10 +9,10 @@ from typing import cast
 from . import _archive, errors
 from ._config import StrPath
 from ._transport import Transport, read_chunk, route
+from ._waiting import Waiter
 from .records import HomeRecord, SavedFile, Snapshot
 
-POLL_INTERVAL = 0.1  # Seconds, as all times below.
-# Time without progress after which a call stops waiting.
+# Seconds without progress after which a call stops waiting.
 PROGRESS_TIMEOUT = 600.0
 # Header of an export whose save lacks files, or has earlier versions of them.
 SKIPPED_HEADER = "X-Regent-Skipped"
@@ -22,8 +22,9 @@ Progress = Callable[[str], object] | None
 
 
 class AsyncHomes:
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, waiter: Waiter) -> None:
         self._transport = transport
+        self._waiter = waiter
 
     async def get(self, name: str, *, user: str | None = None) -> HomeRecord:
         return cast(HomeRecord, await self._transport.call("GET", route("homes", name, user=user)))
@@ -153,18 +154,24 @@ class AsyncHomes:
         self, home: HomeRecord, progress: Progress, is_open: Callable[[HomeRecord], object]
     ) -> HomeRecord:
         step = None
+
+        def has_ended(latest: HomeRecord) -> bool:
+            nonlocal step
+            if not is_open(latest):
+                return True
+            if latest["saveError"]:
+                raise errors.SaveFailed(latest["saveError"])
+            if step != latest["transfer"]:
+                step = latest["transfer"]
+                timeout.reschedule(asyncio.get_running_loop().time() + PROGRESS_TIMEOUT)
+                if progress and step:
+                    progress(step)
+            return False
+
         async with asyncio.timeout(None) as timeout:
-            while is_open(home):
-                if home["saveError"]:
-                    raise errors.SaveFailed(home["saveError"])
-                if step != home["transfer"]:
-                    step = home["transfer"]
-                    timeout.reschedule(asyncio.get_running_loop().time() + PROGRESS_TIMEOUT)
-                    if progress and step:
-                        progress(step)
-                await asyncio.sleep(POLL_INTERVAL)
-                home = await self.get(home["name"], user=home["user"])
-        return home
+            if has_ended(home):
+                return home
+            return await self._waiter.until(route("homes", home["name"], user=home["user"]), has_ended)
 
 
 def _incomplete(partial: Path, skipped: str) -> errors.SaveFailed:

@@ -11,6 +11,9 @@ from .records import RolloutAgent, RolloutCounts, RolloutRecord
 
 OnProgress = Callable[[RolloutCounts], object]
 
+# Seconds between two reports of progress. A large rollout changes thousands of times in a second.
+CHANGE_INTERVAL = 0.1
+
 
 class AsyncRollouts:
     """A rollout of a user reaches only the agents that list her as a sender."""
@@ -113,6 +116,7 @@ class AsyncRollouts:
             on_record=report,
             wants_changes=on_progress is not None,
             note=f"rollout {name} was started, and may still run",
+            change_interval=CHANGE_INTERVAL,
         )
         if settled["status"] != "completed":
             raise RolloutFailed(settled)

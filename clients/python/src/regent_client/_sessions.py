@@ -22,7 +22,6 @@ from ._transport import (
     ATTEMPT_TIMEOUT,
     Transport,
     WebSocket,
-    backoff,
     close_websocket,
     log,
     new_key,
@@ -30,6 +29,7 @@ from ._transport import (
     read_chunk,
     route,
 )
+from ._waiting import Waiter
 from .errors import (
     ApiError,
     Busy,
@@ -46,7 +46,7 @@ from .errors import (
 from .records import SessionRecord
 
 FINAL_STATES = ("terminated", "failed", "lost")
-# A node holds a create for this time if the session does not run earlier. Then the client polls.
+# A node holds a create for this time if the session does not run earlier.
 CREATE_WAIT = 2
 MAX_BUFFERED_BYTES = 64 << 20
 MAX_LINKS_FOLLOWED = 8
@@ -60,8 +60,9 @@ SHELLS = ("sh", "bash", "dash", "zsh")
 
 
 class AsyncSessions:
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, waiter: Waiter) -> None:
         self._transport = transport
+        self._waiter = waiter
 
     async def create(
         self,
@@ -118,7 +119,7 @@ class AsyncSessions:
         created = asyncio.create_task(self._transport.retry(post, "write"))
         try:
             async with asyncio.timeout(timeout):
-                session = AsyncSession(self._transport, await asyncio.shield(created))
+                session = AsyncSession(self._transport, self._waiter, await asyncio.shield(created))
                 if wait and not session._has_reached("running"):
                     await session.wait(timeout=None)
                 return session
@@ -127,7 +128,7 @@ class AsyncSessions:
         except (asyncio.CancelledError, TimeoutError, ApiError, Unreachable) as error:
             # The caller never learns the name, and could not delete the session.
             with contextlib.suppress(RegentError):
-                session = AsyncSession(self._transport, await created)
+                session = AsyncSession(self._transport, self._waiter, await created)
                 try:
                     if not inherits_files:
                         await session.delete()
@@ -138,22 +139,23 @@ class AsyncSessions:
             raise
 
     async def get(self, name: str) -> "AsyncSession":
-        return AsyncSession(self._transport, await self._transport.call("GET", route("sessions", name)))
+        return AsyncSession(self._transport, self._waiter, await self._transport.call("GET", route("sessions", name)))
 
     async def list(
         self, *, user: str | None = None, state: str | None = None, tag: str | None = None
     ) -> Sequence["AsyncSession"]:
         records = await self._transport.all_pages("sessions", user=user, state=state, tag=tag)
-        return [AsyncSession(self._transport, record) for record in records]
+        return [AsyncSession(self._transport, self._waiter, record) for record in records]
 
 
 class AsyncSession:
     """A session. `record` is its JSON as last read. The end of a `with` block calls `delete(erase=True)`."""
 
-    def __init__(self, transport: Transport, record: dict[str, Any]) -> None:
+    def __init__(self, transport: Transport, waiter: Waiter, record: dict[str, Any]) -> None:
         self.name: str = record["name"]
         self.record = cast(SessionRecord, record)
         self._transport = transport
+        self._waiter = waiter
 
     def __repr__(self) -> str:
         return f"<session {self.name}: {self.state}>"
@@ -181,7 +183,9 @@ class AsyncSession:
 
     async def refresh(self) -> None:
         """Reads the record. Raises `NotFound` if it is gone, also if a later session has the name."""
-        record = await self._transport.call("GET", self._route())
+        self._update(await self._transport.call("GET", self._route()))
+
+    def _update(self, record: SessionRecord) -> None:
         if self.record.get("id") not in (None, record.get("id")):
             detail = f"session {self.name} has ended, and a later session has its name"
             raise NotFound({"code": "session_not_found", "status": 404, "detail": detail})
@@ -192,13 +196,14 @@ class AsyncSession:
 
         A program that has already exited with code 0 counts as `running`.
         """
+
+        def has_reached(record: SessionRecord) -> bool:
+            self._update(record)
+            return self._has_reached(state)
+
         try:
             async with asyncio.timeout(timeout):
-                for delay in backoff(0.02, 0.5):
-                    await self.refresh()
-                    if self._has_reached(state):
-                        return
-                    await asyncio.sleep(delay)
+                await self._waiter.until(self._route(), has_reached)
         except TimeoutError:
             raise TimeoutError(f"{self._describe()}, and not {state} after {timeout} s") from None
 

@@ -16,7 +16,7 @@ import secrets
 import socket
 import urllib.request
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
-from typing import Any, Literal, NamedTuple, NoReturn, Self, TypeVar
+from typing import Any, Literal, NamedTuple, NamedTuple, NoReturn, Self, TypeVar
 from urllib.parse import quote, urlencode
 
 import aiohttp
@@ -50,6 +50,11 @@ _to_unicode_json = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).e
 
 class NotConnected(Unreachable):
     """The node certainly did not receive the request."""
+
+
+class Answer(NamedTuple):
+    record: Any
+    headers: Mapping[str, str]
 
 
 class Transport:
@@ -159,6 +164,11 @@ class Transport:
         return [(self.preferred + offset) % len(self.urls) for offset in range(len(self.urls))]
 
     async def attempt(self, node: int, method: str, target: str, body: object, key: str | None, timeout: float) -> Any:
+        return (await self.answer(node, method, target, body, key, timeout)).record
+
+    async def answer(
+        self, node: int, method: str, target: str, body: object, key: str | None, timeout: float
+    ) -> Answer:
         headers = dict(self._headers)
         if key:
             headers["Idempotency-Key"] = key
@@ -177,7 +187,7 @@ class Transport:
         except (TimeoutError, aiohttp.ClientError) as error:
             self._raise_unreachable(node, error)
         try:
-            return json.loads(content) if content else None
+            return Answer(json.loads(content) if content else None, response.headers)
         except ValueError:
             raise errors._from_response(self.urls[node], response.status, content) from None
 

@@ -17,9 +17,6 @@ use crate::linux_only::LinuxOnly;
 use crate::output::{self, Format, or_dash};
 use crate::pairs;
 
-/// Interval at which a drain is checked.
-const POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(250);
-
 const REGISTER_HELP: &str = "\
 Creates the agent if it does not exist. When the agent connects, it reports the values that are
 not set here. It cannot change the others, except to lower its capacity.";
@@ -296,7 +293,7 @@ pub async fn drain(
         ));
     }
     while wait && agent.drain.as_ref().is_none_or(|drain| !drain.complete) {
-        let Some(drain) = agent.drain.take() else {
+        let Some(drain) = &agent.drain else {
             anyhow::bail!("the drain of agent {id} was cancelled")
         };
         let mut lines = vec![format!(
@@ -310,14 +307,15 @@ pub async fn drain(
                     .to_owned(),
             );
         }
-        lines.extend(drain.details);
+        lines.extend(drain.details.iter().cloned());
         lines
             .iter()
             .filter(|line| !shown.contains(*line))
             .for_each(|line| output::note(line));
-        tokio::time::sleep(POLL_INTERVAL).await;
         shown = lines;
-        agent = client.agent(id).await?;
+        let has_progressed =
+            |latest: &Agent| latest.drain != agent.drain || sessions_on(latest) != sessions_on(&agent);
+        agent = client.wait_for_agent(id, has_progressed).await?;
         // Sessions that leave before the deadline have moved, or were ended by their owners.
         if is_early() && sessions_on(&agent) as usize != at_deadline.len() {
             let remaining = client.all_sessions(&live).await?;

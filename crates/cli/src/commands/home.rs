@@ -16,8 +16,6 @@ use crate::usage_error::UsageError;
 
 mod history;
 
-/// Interval at which a save or a revert is checked.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between two notes about progress.
 const NOTE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time without progress after which a command stops waiting.
@@ -245,27 +243,37 @@ pub(crate) async fn run(client: &Client, command: Command, format: Format) -> an
 }
 
 /// Waits until a home has no transfer or `is_done`, and shows the progress of a long one.
-async fn finish(client: &Client, mut home: Home, is_done: impl Fn(&Home) -> bool) -> anyhow::Result<Home> {
+async fn finish(client: &Client, asked: Home, is_done: impl Fn(&Home) -> bool) -> anyhow::Result<Home> {
     let mut shown = String::new();
     let mut shown_at = Instant::now();
-    while !is_done(&home) {
-        if let Some(error) = home.saves.save_error {
-            anyhow::bail!("{}", output::printable(&error));
-        }
-        let Some(step) = home.saves.transfer.take() else {
-            break;
+    let mut has_ended = |home: &Home| {
+        let Some(step) = &home.saves.transfer else {
+            return true;
         };
-        anyhow::ensure!(
-            shown_at.elapsed() < PROGRESS_TIMEOUT,
-            "no progress while {step}; the request stays open"
-        );
-        if step != shown && shown_at.elapsed() >= NOTE_INTERVAL {
-            output::note(&step);
-            shown = step;
+        if is_done(home) || home.saves.save_error.is_some() {
+            return true;
+        }
+        if *step != shown && shown_at.elapsed() >= NOTE_INTERVAL {
+            output::note(step);
+            shown.clone_from(step);
             shown_at = Instant::now();
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
-        home = client.home(&home.name, Some(&home.user)).await?;
+        shown_at.elapsed() >= PROGRESS_TIMEOUT
+    };
+    let home = if has_ended(&asked) {
+        asked
+    } else {
+        client
+            .wait_for_home(&asked.name, Some(&asked.user), has_ended)
+            .await?
+    };
+    if !is_done(&home) {
+        if let Some(error) = &home.saves.save_error {
+            anyhow::bail!("{}", output::printable(error));
+        }
+        if let Some(step) = &home.saves.transfer {
+            anyhow::bail!("no progress while {step}; the request stays open");
+        }
     }
     Ok(home)
 }

@@ -125,7 +125,7 @@ impl FollowedCommand {
 
     async fn wait(&mut self, until: Until) -> Result<(), Error> {
         let id = self.record.command_id.clone();
-        let mut waiting = Waiting::new(&self.client, ["commands", id.as_str()]);
+        let mut waiting = Waiting::new(&self.client, ApiRequest::get(["commands", id.as_str()]));
         while !self.record.status.is_final() {
             let changed_after = (until == Until::Change).then_some(self.record.revision);
             let latest = Self::new(&self.client, &waiting.next(changed_after).await?)?;

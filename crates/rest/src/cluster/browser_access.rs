@@ -1,20 +1,24 @@
 //! Serves `/cluster/browser-access`: the names and the certificate for browsers. No response contains a key.
 
+use axum::extract::State as Handle;
 use axum::response::Response;
 use regent_node::api::error::{ApiError, Result};
 use regent_node::api::openapi::WriteProblems;
-use regent_node::api::query::{NoQuery, Query, Read};
+use regent_node::api::query::{NoQuery, Query};
 use regent_node::api::{Api, response};
 use regent_node::browser_access::{BrowserNames, expiry_of, needs_order};
 use regent_node::cluster::wall_now;
-use regent_node::request::{ReadRequest, WriteRequest};
+use regent_node::record_watch::{RecordWatch, Watched};
+use regent_node::request::{ReadRequest, ReadView, WriteRequest};
 use regent_state::record::{AcmeService, BrowserAccess, BrowserSettings, CertificateSource, IssuerKey};
-use regent_state::{Operation, Permission};
+use regent_state::{Operation, Permission, State};
 use regent_tls::{BrowserCertificate, Trust};
 use regent_types::keys::CertificateWithKey;
 use regent_types::{Code, browser_access as api};
 use reqwest::Url;
 use std::time::Duration;
+
+use crate::wait::GetQuery;
 
 /// Longest wait for name servers. The slowest DNS providers need about ten minutes.
 const MAX_DNS_DELAY: Duration = Duration::from_mins(15);
@@ -23,13 +27,25 @@ const MAX_SETTINGS_BYTES: usize = 64 << 10;
 
 /// Get the access for browsers
 ///
-/// Answers 409 if it is not set. Requires the role admin.
+/// Answers 409 if it is not set. `wait` waits for the end of the order of a certificate, whatever `changedAfter` is.
+/// Requires the role admin.
 #[utoipa::path(get, path = "/api/v1/cluster/browser-access", tag = "cluster", operation_id = "getBrowserAccess",
-    params(Read),
+    params(GetQuery),
     responses((status = 200, description = "The settings, and the state of the certificate", body = api::BrowserAccess), WriteProblems))]
-pub(crate) async fn get(request: ReadRequest, Query(read): Query<Read>) -> Result<Response> {
-    let snapshot = request.view(read).await?;
-    snapshot.authorize(Permission::ManageCluster)?;
+pub(crate) async fn get(
+    request: ReadRequest,
+    Query(query): Query<GetQuery>,
+    Handle(watch): Handle<RecordWatch>,
+) -> Result<Response> {
+    let authorize = |snapshot: &ReadView| snapshot.authorize(Permission::ManageCluster);
+    let is_settled = |state: &State| {
+        let access = state.browser_access().map(view);
+        access.is_none_or(|access| !access.is_renewing || access.error.is_some())
+    };
+    let snapshot = query
+        .view(&request, &watch, Watched::Any, &authorize, &is_settled)
+        .await?;
+    authorize(&snapshot)?;
     let Some(access) = snapshot.state().browser_access() else {
         let detail =
             "the cluster has no settings for browsers; see `regent cluster browser-access set --help`";

@@ -43,7 +43,7 @@ pub(crate) fn snapshot(snapshot: &record::Snapshot, state: Option<&State>) -> Sn
 }
 
 /// Returns the current step of a requested save, a revert or a move.
-fn transfer(saves: &Saves) -> Option<String> {
+pub(crate) fn transfer(saves: &Saves) -> Option<String> {
     let is_saving = saves.is_requested() || saves.requests.revert_to.is_some();
     let restores = match &saves.transfer.phase {
         MovePhase::Restoring { target, .. } if !is_saving => Some(target),
@@ -92,6 +92,16 @@ pub(crate) fn note(state: &State, saves: &Saves) -> Option<String> {
         .or_else(|| state.failed_rescue(saves))
 }
 
+/// Returns true if a draining agent has no session, home or running command left.
+pub(crate) fn is_drained(state: &State, agent: &Agent) -> bool {
+    // An older state lists no idle homes, because they have no reason to move yet.
+    let is_current = state.revision() >= agent.changed;
+    is_current
+        && agent.allocated.live() == 0
+        && state.running_command(&agent.id).is_none()
+        && state.homes_to_drain(&agent.id).next().is_none()
+}
+
 /// Returns the progress of a drain. `state` can be older than `agent`: a follower answers a write before it applies it.
 pub(crate) fn drain(state: &State, agent: &Agent) -> DrainStatus {
     let homes: Vec<_> = state.homes_to_drain(&agent.id).collect();
@@ -119,12 +129,10 @@ pub(crate) fn drain(state: &State, agent: &Agent) -> DrainStatus {
             one.session.name, one.reason
         )
     });
-    // An older state lists no idle homes, because they have no reason to move yet.
-    let is_current = state.revision() >= agent.changed;
     let running = state.running_command(&agent.id);
     let running = running.map(|command| format!("command {} ({}) is running", command.id, command.action));
     DrainStatus {
-        complete: is_current && agent.allocated.live() == 0 && homes.is_empty() && running.is_none(),
+        complete: is_drained(state, agent),
         homes: homes.len(),
         unsaved_homes: state.unsaved_homes(&agent.id),
         details: running

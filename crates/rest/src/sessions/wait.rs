@@ -1,4 +1,4 @@
-//! Serves `POST /sessions?wait=`: delays the response until the new session runs or has ended.
+//! Serves `wait` for sessions. `POST /sessions` waits until the new session runs or has ended.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +49,14 @@ pub(crate) async fn settle(
 fn latest<'a>(state: &'a State, created: &Session) -> Option<&'a Arc<Session>> {
     let session = state.session(&created.name)?;
     (session.id == created.id && session.changed >= created.changed).then_some(session)
+}
+
+/// Returns the revision at which a session has last changed, or its agent has connected.
+pub(crate) fn last_change(state: &State, session: &Session) -> Revision {
+    let agent = session.agent.as_ref().and_then(|id| state.agent(id));
+    let connections = agent.into_iter().flat_map(|agent| agent.connections.values());
+    let connected = connections.map(|connection| Revision(connection.epoch.0));
+    connected.fold(session.changed, Revision::max)
 }
 
 /// Waits briefly for the stop that follows the exit of an exclusive session. A script that has just seen the exit can then use

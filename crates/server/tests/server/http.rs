@@ -8,6 +8,7 @@ mod accounts;
 mod agent_token;
 mod agents;
 mod bytes;
+mod changes;
 mod console;
 mod events;
 mod fleets;

@@ -132,8 +132,7 @@ fn last_change_of_home(txn: &Txn<'_>, path: &HomePath) -> Result<Revision, Rejec
     txn.authorize(Permission::ListHomes(Some(&path.user)))?;
     let home = txn.state().find_home(path)?;
     txn.authorize(Permission::ReadHome(home))?;
-    let saves = txn.state().saves(&home.id);
-    Ok(home.changed.max(saves.map_or_default(|saves| saves.changed)))
+    Ok(txn.state().last_change_of(home))
 }
 
 /// Returns the last change of a record, or of a session that would end with it.

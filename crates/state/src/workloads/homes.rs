@@ -71,6 +71,12 @@ impl From<HomeReport> for ReportedHome {
 }
 
 impl State {
+    /// Returns the revision of the last change of a home or its saves.
+    pub fn last_change_of(&self, home: &Home) -> Revision {
+        let saves = self.saves(&home.id);
+        home.changed.max(saves.map_or_default(|saves| saves.changed))
+    }
+
     /// Returns a home by its name.
     pub fn find_home(&self, HomePath { user, name }: &HomePath) -> Result<&Arc<Home>, Rejection> {
         let found = match name.id() {

@@ -25,7 +25,6 @@ Example:
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 /// Time for which the command waits for a certificate, beyond the delay for DNS. The cluster continues without it.
 const ORDER_TIMEOUT: Duration = Duration::from_mins(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
@@ -148,20 +147,17 @@ async fn wait_for_certificate(client: &Client, deadline: Instant) -> anyhow::Res
     let mut access = client.browser_access().await?;
     if access.is_renewing {
         output::note("the settings are stored; waiting for the certificate");
+        let ordered = tokio::time::timeout_at(deadline.into(), client.wait_for_browser_certificate()).await;
+        access =
+            ordered.context("the order is still under way; see `regent cluster browser-access get`")??;
     }
-    while access.is_renewing {
-        if let Some(error) = access.error {
-            anyhow::bail!(
-                "the order has failed. The cluster retries it later, or at once if you repeat this command: {}",
-                output::printable(&error)
-            );
-        }
-        anyhow::ensure!(
-            Instant::now() < deadline,
-            "the order is still under way; see `regent cluster browser-access get`"
+    if access.is_renewing
+        && let Some(error) = access.error
+    {
+        anyhow::bail!(
+            "the order has failed. The cluster retries it later, or at once if you repeat this command: {}",
+            output::printable(&error)
         );
-        tokio::time::sleep(POLL_INTERVAL).await;
-        access = client.browser_access().await?;
     }
     if access.source == CertificateSource::Trial {
         output::note(
