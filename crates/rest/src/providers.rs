@@ -148,6 +148,10 @@ pub(super) async fn test_provider(
                 return Ok(response::json(StatusCode::ACCEPTED, view.revision, &pending));
             }
             Ok(DevicePoll::Confirmed(grant)) => Ok(grant.claims),
+            // No result yet: the client begins again without that scope, as in a real sign-in.
+            Err(error) if error.problem().extra.contains_key(api::OFFLINE_ACCESS_DENIED) => {
+                return Err(error);
+            }
             Err(error) => Err(error),
         },
     };

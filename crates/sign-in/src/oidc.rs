@@ -100,10 +100,16 @@ pub async fn begin_device(provider: &Provider, request: &BeginDeviceLogin) -> Re
             "does not offer the device flow; use the console",
         ));
     }
-    let scope = scope(provider, &discovery);
+    let scopes = scope(provider, &discovery);
+    let scopes: Vec<_> = scopes
+        .split(' ')
+        .filter(|scope| *scope != OFFLINE_SCOPE)
+        .collect();
+    let scope = scopes.join(" ");
+    let is_unknown =
+        provider.spec.scopes.is_none() && lists(&discovery["scopes_supported"], OFFLINE_SCOPE) == Some(false);
     let mut answer = Value::Null;
-    let may_add_scope = provider.spec.scopes.is_none() && !request.skip_offline_access;
-    if may_add_scope && lists(&discovery["scopes_supported"], OFFLINE_SCOPE) != Some(false) {
+    if wants_offline_access(provider) && !request.skip_offline_access && !is_unknown {
         let offline = format!("{scope} {OFFLINE_SCOPE}");
         answer = post_for_device(
             provider,
@@ -174,7 +180,7 @@ pub async fn poll_device(provider: &Provider, device_code: &str) -> Result<Devic
         Some("authorization_pending") => None,
         Some("slow_down") => Some(SLOW_POLL_INTERVAL_MS),
         // Keycloak checks the role `offline_access` only now.
-        Some("not_allowed" | "invalid_scope") if provider.spec.scopes.is_none() => {
+        Some("not_allowed" | "invalid_scope") if wants_offline_access(provider) => {
             let problem = refusal(provider, &answer)?.problem().clone();
             return Err(problem.with(OFFLINE_ACCESS_DENIED, true).into());
         }
@@ -415,6 +421,12 @@ fn scope(provider: &Provider, discovery: &Value) -> String {
         None => scopes.extend(SCOPES.into_iter().filter(is_known)),
     }
     scopes.join(" ")
+}
+
+/// Returns true unless the settings of the provider have a list of scopes without `offline_access`.
+fn wants_offline_access(provider: &Provider) -> bool {
+    let scopes = provider.spec.scopes.as_ref();
+    scopes.is_none_or(|scopes| scopes.iter().any(|scope| scope == OFFLINE_SCOPE))
 }
 
 /// Returns whether a list contains a text, or `None` if it is empty or no list.

@@ -59,6 +59,18 @@ async fn login_begins_again_if_the_provider_denies_offline_access_late() {
         issuer.behaviour.lock().device_scopes,
         ["openid offline_access", "openid"]
     );
+
+    // The same with a list of scopes, and in the test of the provider.
+    let spec = issuer.spec(json!({ "scopes": ["offline_access", "profile"] }));
+    dev.api(0).put("identity-providers/corp", spec).await.ok(200);
+    issuer.behaviour.lock().device_scopes.clear();
+    grant(&issuer, json!({}), "refresh-2");
+    let tested = dev.cli_output(&["provider", "test", "corp"]);
+    assert!(tested.contains("Role:"), "{tested}");
+    assert_eq!(
+        issuer.behaviour.lock().device_scopes,
+        ["openid profile offline_access", "openid profile"]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

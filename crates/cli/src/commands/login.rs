@@ -188,11 +188,7 @@ async fn await_confirmation<T>(
         tokio::time::sleep(Duration::from_millis(interval_ms).max(MIN_POLL_INTERVAL)).await;
         match poll(device.device_code.clone()).await {
             Ok(DevicePoll::Done(login)) => return Ok(*login),
-            Ok(DevicePoll::Pending(pending)) => {
-                if let Some(least_ms) = pending.interval_ms {
-                    interval_ms = least_ms.max(interval_ms + SLOW_DOWN_MS);
-                }
-            }
+            Ok(DevicePoll::Pending(pending)) => interval_ms = next_interval(interval_ms, pending.interval_ms),
             Err(error) if error.is_retryable() || error.code() == Some(Code::ProviderUnreachable) => {
                 output::note(&format!("failed to check the login; retrying: {error}"));
             }
@@ -200,6 +196,11 @@ async fn await_confirmation<T>(
         }
     }
     anyhow::bail!("the code has expired: run the command again")
+}
+
+/// Returns the pause before the next poll. The node names a least pause after each `slow_down` of the provider.
+fn next_interval(interval_ms: u64, least_ms: Option<u64>) -> u64 {
+    least_ms.map_or(interval_ms, |least_ms| least_ms.max(interval_ms + SLOW_DOWN_MS))
 }
 
 /// Removes the stored token, then revokes it. The context stays for the next login.
@@ -243,4 +244,22 @@ pub(crate) async fn whoami(client: &Client, format: Format) -> anyhow::Result<()
             client.servers().join(","),
         ]
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_slow_down_lengthens_the_pause() {
+        let pauses = [None, Some(15_000), None, Some(15_000), Some(15_000)];
+        let pauses = pauses.into_iter().scan(5_000, |pause, slow_down| {
+            *pause = next_interval(*pause, slow_down);
+            Some(*pause)
+        });
+        assert_eq!(
+            pauses.collect::<Vec<_>>(),
+            [5_000, 15_000, 15_000, 20_000, 25_000]
+        );
+    }
 }
