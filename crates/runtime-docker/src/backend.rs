@@ -41,8 +41,8 @@ const EVENT_BUFFER: usize = 1024;
 pub(crate) struct Pull {
     pub(crate) start_id: StartId,
     pub(crate) task: AbortOnDropHandle<Result<(), RuntimeError>>,
-    /// Last report of progress.
-    pub(crate) progress: watch::Receiver<String>,
+    /// Last report of progress, with its time.
+    pub(crate) progress: watch::Receiver<(String, tokio::time::Instant)>,
 }
 
 /// State of one agent on one Docker engine, shared by all actions.

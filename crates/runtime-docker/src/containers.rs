@@ -26,7 +26,7 @@ use crate::names::{self, ContainerIdentity, Scope, VolumePurpose};
 use crate::tools::Tool;
 
 /// Exit code after SIGKILL.
-const KILLED: u8 = 128 + 9;
+pub(crate) const KILLED: u8 = 128 + 9;
 /// Time for a container to end after the engine has killed its init.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the removal of a container by another client.
@@ -193,7 +193,7 @@ fn exit_of_watchdog(mut state: ContainerState) -> Exit {
 fn exit_of(state: &ContainerState) -> Exit {
     let code = state.exit_code.unwrap_or_default();
     match i32::try_from(code) {
-        // The engine sets `OOMKilled` if any process was killed for memory, and keeps it until the next start.
+        // `OOMKilled` can be from another process; see `memory_kills`.
         Ok(code) if code == i32::from(KILLED) && state.oom_killed == Some(true) => Exit::OutOfMemory,
         // The engine reports a signal as 128 plus its number.
         Ok(code @ 129..=192) => Exit::Signal(code - 128),
@@ -363,7 +363,7 @@ impl Backend {
         markers: &BTreeSet<String>,
     ) -> Result<Option<SessionContainer>, RuntimeError> {
         let _thawed = self.thawed(&id).await;
-        let inspected = match self.docker.inspect_container(&id, None).await {
+        let mut inspected = match self.docker.inspect_container(&id, None).await {
             Ok(inspected) => inspected,
             Err(error) if is_missing(&error) => return Ok(None),
             Err(error) => return Err(engine_error(format!("cannot inspect container {id}"))(error)),
@@ -380,6 +380,9 @@ impl Backend {
         let Some(identity) = names::identity(&labels) else {
             return Ok(None);
         };
+        if let Some(state) = &mut inspected.state {
+            self.forget_earlier_memory_kill(&id, state).await;
+        }
         let mut container = SessionContainer {
             id,
             identity,

@@ -17,7 +17,7 @@
 //! | `relay` | program inside each container that connects the agent to its ports |
 //! | `cleaner` | program that empties a volume which the engine cannot remove |
 //! | `helper_containers` | runs the agent's executable for `tools`, `saves` and the `cleaner` |
-//! | `events`, `exits`, `exit_tracker` | follow engine events and report the exit of each session once |
+//! | `events`, `exits`, `exit_tracker`, `memory_kills` | follow engine events and report the exit of each session once |
 //! | `backend` | state that all of these share |
 //!
 //! # Fencing
@@ -63,6 +63,7 @@ mod images;
 mod init;
 mod list;
 mod logs;
+mod memory_kills;
 mod mounts;
 mod names;
 mod network;

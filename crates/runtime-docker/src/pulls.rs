@@ -3,14 +3,19 @@
 //! A start waits for its pull only briefly. The next run of the start finds the pull here. The engine cancels a pull
 //! when its request is closed, so a stop of the session only has to drop the entry.
 
+use std::time::Duration;
+
 use regent_runtime::{RuntimeError, RuntimeEvent, SessionRef, StartSpec};
 use regent_types::image::ImageReference;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::backend::{Backend, Pull};
 use crate::images::{self, ImageError};
+
+/// Time without progress after which the reason of a session says so. The pull goes on until its timeout.
+const STALL_NOTICE_DELAY: Duration = Duration::from_secs(20);
 
 impl Backend {
     /// Makes the image of a start available. Returns [`RuntimeError::Waiting`] while the pull goes on.
@@ -27,7 +32,11 @@ impl Backend {
         };
 
         let Ok(joined) = timeout(wait, &mut pull.task).await else {
-            let condition = format!("its image: {}", *pull.progress.borrow());
+            let (progress, reported_at) = pull.progress.borrow().clone();
+            let mut condition = format!("its image: {progress}");
+            if reported_at.elapsed() >= STALL_NOTICE_DELAY {
+                condition += "; the pull makes no progress";
+            }
             self.pulls.lock().insert(session, pull);
             return Err(RuntimeError::Waiting { condition });
         };
@@ -45,11 +54,11 @@ impl Backend {
     }
 
     fn begin_pull(&self, spec: &StartSpec, image: ImageReference) -> Pull {
-        let (last_progress, progress) = watch::channel(image.to_string());
+        let (last_progress, progress) = watch::channel((image.to_string(), Instant::now()));
         let events = self.events.clone();
         let session = spec.session.clone();
         let report = move |message: String, percent| {
-            last_progress.send_replace(message.clone());
+            last_progress.send_replace((message.clone(), Instant::now()));
             // An error means that there is no subscriber.
             let _ = events.send(RuntimeEvent::Progress {
                 session: session.clone(),

@@ -143,7 +143,7 @@ codes! {
     StoreCopied, "store_copied", "node", Error, RESTART,
         "on the copy, run `regent leave --force` and join again; or give its node an empty folder as `--home-store`";
     StoreKeepsVersions, "store_keeps_versions", "node", Warning, NONE,
-        "let a lifecycle rule expire noncurrent versions after the time that you accept, or use a bucket without versioning";
+        "use a bucket without versioning, or let a lifecycle rule expire noncurrent versions after the time that you accept; with a rule, this warning stays";
     ManifestsOutdated, "manifests_outdated", "node", Error, RESTART,
         "repair the store, so that the node can read and write its folder `manifests`";
     UnknownRepositories, "unknown_repositories", "node", Error, RESTART,

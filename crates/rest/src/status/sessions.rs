@@ -27,8 +27,10 @@ pub(super) fn find(state: &State, now: u64) -> Vec<Finding> {
     ));
 
     let starting = in_state(state, SessionState::Starting).chain(in_state(state, SessionState::Waking));
+    // A start that alternates between waits and retries is one problem, so that its age goes on.
+    let is_retried = |session: &Session| matches!(session.note.as_deref(), Some(Note::Retrying { .. }));
     for session in starting
-        .filter(|session| session.waits_for_platform())
+        .filter(|session| session.waits_for_platform() || is_retried(session))
         .take(MAX_FINDINGS)
     {
         found.push(finding(

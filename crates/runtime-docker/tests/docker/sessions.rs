@@ -383,3 +383,20 @@ async fn exit_after_a_child_ran_out_of_memory_keeps_its_code() {
     ]);
     assert_eq!(next_exit(&mut events).await.1, Exit::Code(1));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and Docker"]
+async fn kill_long_after_a_child_ran_out_of_memory_is_a_signal() {
+    let engine = &Engine::start();
+    let agent = TestAgent::new(engine, "survivor");
+    let runtime = agent.open().await;
+    let mut events = runtime.watch();
+    // The engine's events have whole seconds, and one counts for ten of them.
+    let survivor = StartSpec {
+        memory_bytes: Some(64 << 20),
+        ..spec(&agent.id, "survivor-1", "tail /dev/zero; sleep 13; kill -9 $$")
+    };
+    runtime.start(&survivor).await.unwrap();
+    next_out_of_memory(&mut events).await;
+    assert_eq!(next_exit(&mut events).await.1, Exit::Signal(9));
+}
