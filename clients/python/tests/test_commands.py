@@ -120,7 +120,9 @@ async def test_halted_rollout_raises_after_its_last_command(monkeypatch: pytest.
     assert requests[0].key and requests[0].key == requests[1].key
 
 
-async def test_rollout_reports_counts_and_unavailable_agents(caplog, monkeypatch) -> None:
+async def test_rollout_reports_counts_and_unavailable_agents(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(_rollouts, "CHANGE_INTERVAL", 4)
     stalled = [rollout("running", revision, completed=1, waiting=1, unavailable=1) for revision in (1, 2)]
     seen: list[RolloutCounts] = []
@@ -133,7 +135,7 @@ async def test_rollout_reports_counts_and_unavailable_agents(caplog, monkeypatch
 
 
 async def test_session_is_read_again_only_after_a_change() -> None:
-    def session(state, revision):
+    def session(state: str, revision: int) -> dict[str, Any]:
         return {"name": "s", "id": 1, "state": state, "revision": revision}
 
     answers = session("running", 4), session("running", 4), session("terminating", 7), session("terminated", 9)
