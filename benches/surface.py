@@ -25,7 +25,6 @@ from typing import Any
 import simulated_agents
 from dev_cluster import DevCluster, until
 from interfaces import CommandLine, Python, Rest, Rust
-
 from regent_client import Client
 
 # No interface may take longer than this multiple of the fastest.

@@ -51,6 +51,7 @@ async def scripted(*answers: dict[str, Any] | web.Response | None) -> AsyncItera
             await asyncio.Event().wait()
         if isinstance(reply, web.Response):
             return reply
+        assert reply is not None
         revision = reply.get("revision", 0)
         return web.json_response(reply, headers={"ETag": f'"{revision}"', "X-Regent-Index": str(revision)})
 

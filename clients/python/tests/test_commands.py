@@ -45,7 +45,13 @@ async def test_refused_wait_is_repeated_without_it() -> None:
     answers = problem(429, "busy"), OPEN, problem(400, "invalid_request"), OPEN, COMPLETED
     async with scripted(*answers) as (client, requests):
         assert await client.commands.send("a", "work") == 7
-    assert [request.line for request in requests] == ["POST wait=5000ms", "POST", "GET wait=5000ms", "GET", "GET wait=5000ms"]
+    assert [request.line for request in requests] == [
+        "POST wait=5000ms",
+        "POST",
+        "GET wait=5000ms",
+        "GET",
+        "GET wait=5000ms",
+    ]
     assert requests[0].key == requests[1].key
 
 

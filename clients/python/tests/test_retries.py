@@ -78,7 +78,10 @@ async def test_with_block_deletes_on_nodes_of_both_versions(knows_erase: bool) -
         return web.json_response({})
 
     def use_blocking_session(url: str) -> None:
-        with Client(url, "token") as client, Session(AsyncSession(client._inner._transport, client._inner._waiter, record)) as session:
+        with (
+            Client(url, "token") as client,
+            Session(AsyncSession(client._inner._transport, client._inner._waiter, record)) as session,
+        ):
             session.delete()
 
     record = {"name": "s", "id": 7}

@@ -16,7 +16,7 @@ import secrets
 import socket
 import urllib.request
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
-from typing import Any, Literal, NamedTuple, NamedTuple, NoReturn, Self, TypeVar
+from typing import Any, Literal, NamedTuple, NoReturn, Self, TypeVar
 from urllib.parse import quote, urlencode
 
 import aiohttp

@@ -179,7 +179,9 @@ class RegentSpawner(Spawner):
             await asyncio.sleep(delay)
 
     def _session(self) -> AsyncSession:
-        return AsyncSession(self._client._transport, self._client._waiter, {"name": self._session_name, "id": self._session_id})
+        return AsyncSession(
+            self._client._transport, self._client._waiter, {"name": self._session_name, "id": self._session_id}
+        )
 
     async def _close_forward(self) -> None:
         forward, self._forward = self._forward, None

@@ -233,7 +233,9 @@ class RegentSandboxClient(BaseSandboxClient[None]):
         if not isinstance(state, RegentSandboxState):
             raise TypeError(f"cannot resume a sandbox of type {state.type}")
         state.assert_path_grants_rebound()
-        session = AsyncSession(self._client._transport, self._client._waiter, {"name": state.session_name, "id": state.regent_id})
+        session = AsyncSession(
+            self._client._transport, self._client._waiter, {"name": state.session_name, "id": state.regent_id}
+        )
         sandbox = RegentSandboxSession(session, state, self._lifetime)
         if await sandbox.running():
             sandbox._set_start_state_preserved(True)
