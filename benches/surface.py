@@ -53,6 +53,7 @@ class Bench:
         self.url, self.token = self.dev.file["nodes"][0]["http"], self.dev.file["admin_token"]
         self.variables = os.environ | {"REGENT_URL": self.url, "REGENT_TOKEN": self.token, "REGENT_LOG": "warn"}
         self.cli = CommandLine(regent, self.variables)
+        self.last_session = ""
         self.names = (f"n{number}" for number in itertools.count())
         for name, command in {"idle": ["sleep", "9999"], "script": ["sh", "-c"]}.items():
             self.dev.api("PUT", f"templates/{name}", {"metadata": {"name": name}, "spec": {"command": command}})
@@ -85,8 +86,10 @@ class Bench:
         return name
 
     def session(self, script: str = "") -> str:
-        """Starts a session with a home of the same name, and waits for the end of its script."""
-        name = next(self.names)
+        """Replaces the last session by one with a home of the same name, and waits for the end of its script."""
+        if self.last_session:
+            self.cli.delete(self.last_session)
+        self.last_session = name = next(self.names)
         body = {"template": "script", "name": name, "home": name, "args": [f"{script}\n: > done; sleep 9999"]}
         self.dev.api("POST", "sessions?wait=60s", body)
         self.shell(name, "until rm done 2> /dev/null; do sleep 0.1; done")

@@ -22,6 +22,8 @@ use regent_runtime::run_blocking;
 
 /// Interval at which a followed log is checked for new lines.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
+/// The first interval, which then doubles. A stop or a restart follows the log to save it, and waits for its end.
+const FIRST_FOLLOW_INTERVAL: Duration = Duration::from_millis(2);
 /// Size of the pieces in which the log is read.
 const READ_BYTES: usize = 64 * 1024;
 /// Length of the time and the space at the start of each line.
@@ -49,13 +51,17 @@ pub(super) fn read(
         next: files,
         in_line: false,
         follows: request.follow,
+        interval: FIRST_FOLLOW_INTERVAL,
     };
     let lines = futures::stream::unfold(reader, |mut reader| async {
         loop {
             let read;
             (read, reader) = run_blocking(move || (reader.read(), reader)).await;
             match read {
-                Ok(bytes) if bytes.is_empty() && reader.follows => tokio::time::sleep(FOLLOW_INTERVAL).await,
+                Ok(bytes) if bytes.is_empty() && reader.follows => {
+                    tokio::time::sleep(reader.interval).await;
+                    reader.interval = FOLLOW_INTERVAL.min(2 * reader.interval);
+                }
                 Ok(bytes) if bytes.is_empty() => return None,
                 read => return Some((read, reader)),
             }
@@ -74,6 +80,8 @@ struct LogReader {
     /// True if the returned bytes end in the middle of a line.
     in_line: bool,
     follows: bool,
+    /// Next pause of a follower.
+    interval: Duration,
 }
 
 impl LogReader {
