@@ -234,7 +234,7 @@ def rows(scale: float) -> Iterator[tuple[str, Callable[..., Callable[[], Call]],
         yield f"`agent serve`, {size:,} bytes", served_command, (size,)
     yield "`agent serve`, an action of 700 ms", slow_command, ()
     for count in sizes(1, 100):
-        yield f"apply {count:,} templates", apply, (count,)
+        yield f"apply {counted(count, 'template')}", apply, (count,)
     yield "acquire and release a lease", lease, ()
     yield "start a session", start, ()
     yield "delete a session", delete, ()
@@ -242,8 +242,8 @@ def rows(scale: float) -> Iterator[tuple[str, Callable[..., Callable[[], Call]],
     for lines in sizes(10, 10_000):
         yield f"log of {lines:,} lines", logs, (lines,)
     for count, size in (1, FILE_BYTES), (round(5000 * scale), FILE_BYTES), (1, round(100e6 * scale)):
-        yield f"upload {count:,} files of {size:,} bytes", upload, (count, size)
-        yield f"download {count:,} files of {size:,} bytes", download, (count, size)
+        yield f"upload {counted(count, 'file')} of {size:,} bytes", upload, (count, size)
+        yield f"download {counted(count, 'file')} of {size:,} bytes", download, (count, size)
     for count in sizes(10, 5000):
         yield f"snapshot of a home with {count:,} files", snapshot, (count,)
     for count in sizes(10, 2000):
@@ -251,6 +251,10 @@ def rows(scale: float) -> Iterator[tuple[str, Callable[..., Callable[[], Call]],
     for size in sizes(3, 300):
         yield f"rollout to {size:,} agents", rollout, (size,)
     yield "backup of all that", backup, ()
+
+
+def counted(count: int, noun: str) -> str:
+    return f"one {noun}" if count == 1 else f"{count:,} {noun}s"
 
 
 def milliseconds(function: Callable[..., object], *arguments: object) -> tuple[float, object]:

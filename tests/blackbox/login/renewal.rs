@@ -65,8 +65,8 @@ async fn login_begins_again_if_the_provider_denies_offline_access_late() {
     dev.api(0).put("identity-providers/corp", spec).await.ok(200);
     issuer.behaviour.lock().device_scopes.clear();
     grant(&issuer, json!({}), "refresh-2");
-    let tested = dev.cli_output(&["provider", "test", "corp"]);
-    assert!(tested.contains("Role:"), "{tested}");
+    let (code, tested, notes) = dev.cli(&["provider", "test", "corp"]);
+    assert!(code == 0 && tested.contains("Role:"), "{tested}{notes}");
     assert_eq!(
         issuer.behaviour.lock().device_scopes,
         ["openid profile offline_access", "openid profile"]
