@@ -20,15 +20,17 @@ export function SavedFiles({ home, snapshot }: { home: Home; snapshot: string })
   const [listing, setListing] = useState<SavedFolder | null>(null);
   const [error, setError] = useState('');
   const [progress, setProgress] = useState('');
-  const address = (action: string, path: string) =>
-    homePath(home, action, { snapshot, path: path.slice(HOME.length + 1) });
+  const read = async (action: string, path: string) => {
+    await requireHome(home);
+    return request(homePath(home, action, { snapshot, path: path.slice(HOME.length + 1) }));
+  };
 
   useEffect(() => {
     let isShown = true;
     setListing(null);
     setProgress('');
     setError('');
-    request(address('/files', folder))
+    read('/files', folder)
       .then((response) => response.json())
       .then((found: SavedFolder) => isShown && setListing(found))
       .catch((failure: Error) => isShown && setError(failure.message));
@@ -38,7 +40,7 @@ export function SavedFiles({ home, snapshot }: { home: Home; snapshot: string })
   }, [home.id, snapshot, folder]);
 
   const archiveOf = async (name: string) =>
-    receive((await request(address('/export', `${folder}/${name}`))).body!, MAX_DOWNLOAD);
+    receive((await read('/export', `${folder}/${name}`)).body!, MAX_DOWNLOAD);
   const restore = async (name: string) => {
     if (!home.session) throw new Error('Start a session with this home first, or download the file.');
     setError('');

@@ -24,10 +24,14 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
   useEffect(() => {
     const stop = new AbortController();
     if (home.savedAt) {
-      request(homePath(home, '/history'), { signal: stop.signal })
-        .then((response) => response.json())
-        .then((history: { saves: Snapshot[] }) => setSaves(history.saves))
-        .catch((failure: Error) => stop.signal.aborted || setError(failure.message));
+      const read = async () => {
+        const response = await request(homePath(home, '/history'), { signal: stop.signal });
+        const history: { saves: Snapshot[] } = await response.json();
+        // The list of homes can be some seconds old, and the name may have reached another home since.
+        await requireHome(home);
+        if (!stop.signal.aborted) setSaves(history.saves);
+      };
+      read().catch((failure: Error) => stop.signal.aborted || setError(failure.message));
     }
     return () => stop.abort();
   }, [JSON.stringify(home)]);
@@ -53,7 +57,7 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
     await requireHome(home);
     await send('POST', homePath(home, '/save'), { snapshot }).catch(reword({ snapshot: 'Name' }));
   };
-  const dismiss = () => run(send('DELETE', homePath(home, '/notices')));
+  const dismiss = () => run(requireHome(home).then(() => send('DELETE', homePath(home, '/notices'))));
   const fetchArchive = async ({ name: snapshot }: Snapshot) => {
     let received = 0;
     const counter = new TransformStream<Uint8Array, Uint8Array>({
@@ -63,6 +67,7 @@ export function Snapshots({ home, onClose }: { home: Home; onClose: () => void }
         output.enqueue(piece);
       },
     });
+    await requireHome(home);
     const { body } = await request(homePath(home, '/export', { snapshot }));
     download(await new Response(body?.pipeThrough(counter)).blob(), `${home.name}-${snapshot}.tar`);
   };

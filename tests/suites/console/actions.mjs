@@ -72,15 +72,25 @@ await test('actions-same-record', async (page) => {
   const rita = await createPerson('rita');
   const makeHome = async () => {
     await rita.start({ name: 'same', home: 'same' });
+    await rita.snapshot('same', 'first');
     await rita.end('same');
   };
   await makeHome();
   await rita.open(page, 'homes');
   await button(page, 'Delete same').click();
+  // On a slow node, the list can be ten seconds old.
+  const catchUp = Promise.withResolvers();
+  await page.route(/\/api\/v1\/homes\?/, (route) => catchUp.promise.then(() => route.continue()));
   await rita.request('DELETE', '/homes/same');
   await makeHome();
   await button(page, 'Delete home').click();
   await page.getByText('Home same has changed in the meantime').waitFor();
+  await button(page, 'History of same').click();
+  await page.getByRole('dialog').getByText('Home same has changed in the meantime').waitFor();
+  assert.equal(await button(page, 'Browse first').count(), 0);
+  await page.keyboard.press('Escape');
+  catchUp.resolve();
+  await page.getByRole('button', { name: /^Undelete same~/ }).waitFor();
 
   await rita.start({ name: 'same', home: 'same' });
   await rita.snapshot('same', 'monday');
@@ -92,7 +102,7 @@ await test('actions-same-record', async (page) => {
   await rita.snapshot('same', 'monday');
   await button(page, 'Delete snapshot').click();
   await page.getByRole('alert').getByText('Snapshot monday has changed in the meantime').waitFor();
-  assert.equal((await rita.request('GET', '/homes/same')).snapshots.length, 1);
+  assert.equal((await rita.request('GET', '/homes/same')).snapshots.length, 2);
 
   await page.goto(`${home}sessions/same`);
   await page.getByRole('link', { name: 'Files', exact: true }).click();
