@@ -60,6 +60,11 @@ impl Backend {
         Ok(id)
     }
 
+    /// Returns the id of the last configuration or snapshot that was written.
+    pub(crate) fn draft_id(&self) -> Result<Id> {
+        self.draft.lock().map(|(_, id)| id).ok_or(Error::Incomplete)
+    }
+
     /// Returns a whole file, or `None` if it does not exist.
     pub(crate) fn find(&self, kind: FileType, id: &Id) -> Result<Option<Bytes>> {
         let name = name_of(kind, id);

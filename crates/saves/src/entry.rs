@@ -67,6 +67,13 @@ impl Entry {
             times,
         ))
     }
+
+    /// Also covers the fields that can change without a new time: after a reboot, or in another user namespace. All names of a
+    /// file need the same device in one save; see [`identity`].
+    pub(crate) fn full_stamp(&self) -> Stamp {
+        let meta = &self.node.meta;
+        digest(&(self.stamp(), meta.uid, meta.gid, meta.device_id, meta.links))
+    }
 }
 
 /// Identifies a file that has several names. Returns `None` for all other entries.
@@ -167,6 +174,17 @@ impl Budget {
             bytes: 0,
             entries: 0,
         }
+    }
+
+    /// Adds entries whose depth was checked before. Returns false, and adds none, if they would exceed a limit.
+    pub(crate) fn add_all(&mut self, entries: usize, bytes: u64) -> bool {
+        let fits =
+            self.entries + entries <= MAX_ENTRIES && self.bytes.saturating_add(bytes) <= self.max_bytes;
+        if fits {
+            self.entries += entries;
+            self.bytes += bytes;
+        }
+        fits
     }
 
     pub(crate) fn add(&mut self, path: &Path, bytes: u64) -> Result<()> {

@@ -8,12 +8,14 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use bytes::Bytes;
 use rustic_core::repofile::{BlobType, IndexBlob, IndexPack};
-use rustic_core::{FileType, Id, ReadBackend as _, WriteBackend as _};
+use rustic_core::{FileType, Id, ReadBackend as _};
 
-use crate::backend::{Backend, PACK_BYTES, hash};
+use crate::backend::Backend;
 use crate::error::{Error, Result};
 use crate::index::{self, Key};
+use crate::pack::NewPack;
 
 /// A compaction keeps a pack of which at least this many percent are used. So a fork begins far from the third that causes the next.
 const MIN_USED_PERCENT: u64 = 80;
@@ -84,14 +86,14 @@ pub(crate) fn compact(
                 BlobType::Data => &mut data,
                 BlobType::Tree => &mut trees,
             };
-            new.copy(backend, &old.pack, blob, key)?;
-            if new.content.len() >= PACK_BYTES as usize {
+            new.add(blob, &read_sealed(backend, &old.pack, &blob, key)?)?;
+            if new.is_full() {
                 index.add(std::mem::take(new).store(backend, key)?)?;
             }
         }
     }
     for new in [data, trees] {
-        if !new.blobs.is_empty() {
+        if !new.is_empty() {
             index.add(new.store(backend, key)?)?;
         }
     }
@@ -123,40 +125,14 @@ impl UsedPack {
     }
 }
 
-/// A pack that is being filled.
-#[derive(Default)]
-struct NewPack {
-    content: Vec<u8>,
-    blobs: Vec<IndexBlob>,
-}
-
-impl NewPack {
-    fn copy(&mut self, backend: &Backend, from: &IndexPack, mut blob: IndexBlob, key: &Key) -> Result<()> {
-        let location = blob.location;
-        let sealed =
-            backend.read_partial(FileType::Pack, &from.id, false, location.offset, location.length)?;
-        // The new pack gets a valid hash, so no later check would notice a damaged blob in it.
-        if key.open(&sealed).is_none() {
-            return Err(Error::Damaged(format!("blob {} was changed", blob.id)));
-        }
-        backend.pipe.advance(sealed.len())?;
-        blob.location.offset = u32::try_from(self.content.len()).map_err(|_| Error::Incomplete)?;
-        self.content.extend_from_slice(&sealed);
-        self.blobs.push(blob);
-        Ok(())
+/// Returns a blob as it is in its pack.
+fn read_sealed(backend: &Backend, from: &IndexPack, blob: &IndexBlob, key: &Key) -> Result<Bytes> {
+    let location = blob.location;
+    let sealed = backend.read_partial(FileType::Pack, &from.id, false, location.offset, location.length)?;
+    // The new pack gets a valid hash, so no later check would notice a damaged blob in it.
+    if key.open(&sealed).is_none() {
+        return Err(Error::Damaged(format!("blob {} was changed", blob.id)));
     }
-
-    fn store(mut self, backend: &Backend, key: &Key) -> Result<IndexPack> {
-        let header = key.seal(&index::pack_header(&self.blobs))?;
-        let length = u32::try_from(header.len()).map_err(|_| Error::Incomplete)?;
-        self.content.extend_from_slice(&header);
-        self.content.extend_from_slice(&length.to_le_bytes());
-        let id = hash(&self.content);
-        backend.write_bytes(FileType::Pack, &id, false, self.content.into())?;
-        Ok(IndexPack {
-            id: id.into(),
-            blobs: self.blobs,
-            ..IndexPack::default()
-        })
-    }
+    backend.pipe.advance(sealed.len())?;
+    Ok(sealed)
 }

@@ -8,6 +8,8 @@
 //! | --- | --- |
 //! | `save`, `restore`, `export` | the jobs |
 //! | `walk`, `entry` | list a home that a hostile program may be changing |
+//! | `unchanged` | lets a save leave out the folders in which nothing has changed |
+//! | `trees`, `pack` | write the lists of folders and the packs that `rustic_core` cannot |
 //! | `fork` | gives a new repository the files of its base, without the unused ones |
 //! | `index` | merges small index files, so that a repository can take any number of saves; indexes the packs of a failed save |
 //! | `stable` | makes sure that each write after a read changes the time of the file |
@@ -25,12 +27,15 @@ mod error;
 mod export;
 mod fork;
 mod index;
+mod pack;
 mod pipe;
 pub mod protocol;
 mod repository;
 mod restore;
 mod save;
 mod stable;
+mod trees;
+mod unchanged;
 mod walk;
 
 use std::io::{self, Read, Write};

@@ -51,11 +51,11 @@ pub(crate) enum OpenMode {
 }
 
 pub(crate) struct Repository {
-    backend: Arc<Backend>,
+    pub(crate) backend: Arc<Backend>,
     closed: rustic_core::Repository<()>,
     key: Credentials,
     /// The same key, for the files that `rustic_core` cannot write.
-    key_bytes: Key,
+    pub(crate) key_bytes: Key,
     /// Index files of the snapshot that was loaded last.
     inherited: Mutex<BTreeSet<Id>>,
 }
@@ -166,6 +166,20 @@ impl Repository {
             &["/".into()],
         )?;
         self.backend.pipe.check()?;
+        self.index(file)
+    }
+
+    /// Returns a snapshot like one of [`Repository::write`], with another top folder.
+    pub(crate) fn with_root(&self, snapshot: &Snapshot, root: TreeId) -> Result<Snapshot> {
+        let mut file = SnapshotFile {
+            tree: root,
+            // It counts only the entries that `rustic_core` has seen.
+            summary: None,
+            ..snapshot.file.clone()
+        };
+        // A later pass names it as its parent, by this id.
+        self.unlock()?.save_snapshots(vec![file.clone()])?;
+        file.id = self.backend.draft_id()?.into();
         self.index(file)
     }
 

@@ -1,9 +1,9 @@
 //! Saves a home while its program runs.
 //!
 //! 1. If the home has the fingerprint of the base, the save ends without a request.
-//! 2. A *pass* writes a draft, and reads only the files that differ from the previous snapshot.
-//! 3. If a second walk finds the same entries, the draft is *exact*: all of its files existed at one moment.
-//! 4. Otherwise the session is frozen, and a third walk copies the changed files into memory. After the thaw, these and the
+//! 2. A *pass* writes a draft. It enters only the folders with changes, and reads only the files that differ from the previous snapshot.
+//! 3. If another walk finds the same entries, the draft is *exact*: all of its files existed at one moment.
+//! 4. Otherwise the session is frozen, and a further walk copies the changed files into memory. After the thaw, these and the
 //!    unchanged entries of the draft give an exact snapshot. So the pause includes no hashing and no upload.
 //! 5. Entries that could not be read get their versions from the base.
 //!
@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use itertools::Itertools as _;
+use parking_lot::Mutex;
 use regent_types::Memory;
 use rustic_core::jiff::Timestamp;
 use rustic_core::repofile::BlobType;
@@ -31,7 +32,8 @@ use crate::fork::Blobs;
 use crate::protocol::{Job, Mark, Outcome, Request, SaveSettings};
 use crate::repository::{Content, OpenMode, Repository, Snapshot};
 use crate::stable::StableReads;
-use crate::walk::{Home, Scan, Skipped};
+use crate::unchanged::{self, FolderSums, Folders};
+use crate::walk::{Home, Scan, Skipped, Walk};
 
 /// Limit of passes. More rarely help: a program that changes more than can be copied usually goes on doing so.
 const MAX_PASSES: usize = 3;
@@ -76,7 +78,8 @@ pub(crate) fn run(home: &Home, job: &Job, settings: SaveSettings) -> Result<Outc
     let top = Path::new("");
     // On tmpfs, a write through `mmap` sets no time. The last save must not miss such a write, so it reads all files.
     let trusts_times = !is_last || rustix::fs::statfs(home.root.path()).at(top)?.f_type != TMPFS;
-    let first_scan = home.scan(|_| {})?;
+    let mut sums = FolderSums::default();
+    let first_scan = home.scan(|entry| sums.add(entry))?;
     let compared = outcome_of(&first_scan, job);
     if compared.is_exact && trusts_times && fork.is_none() {
         return Ok(compared);
@@ -103,14 +106,14 @@ pub(crate) fn run(home: &Home, job: &Job, settings: SaveSettings) -> Result<Outc
 
     // Write drafts until the remaining changes fit into memory. Without a parent, a pass reads all files.
     let trusted_parent = if trusts_times { parent.as_ref() } else { None };
-    let mut draft = save.pass(trusted_parent)?;
+    let mut draft = save.pass(trusted_parent, &sums)?;
     let mut changes = save.changes(&draft)?;
     for _ in 1..MAX_PASSES {
         if !changes.exceed(max_copy_bytes) {
             break;
         }
         let earlier_bytes = changes.bytes;
-        draft = save.pass(Some(&draft.snapshot))?;
+        draft = save.pass(Some(&draft.snapshot), &changes.sums)?;
         changes = save.changes(&draft)?;
         // A large file keeps changing.
         if changes.bytes >= earlier_bytes {
@@ -199,6 +202,7 @@ struct Changes {
     /// Paths of the first changed files.
     names: Vec<String>,
     skipped: Skipped,
+    sums: FolderSums,
 }
 
 impl Changes {
@@ -218,12 +222,24 @@ type Entries = Box<dyn Iterator<Item = Result<(Entry, Content)>> + Send>;
 
 impl Save<'_> {
     /// Writes a draft. If the disk fails in the middle of files, the draft has only parts of them, and is written again without
-    /// them.
-    fn pass(&self, parent: Option<&Snapshot>) -> Result<Draft> {
+    /// them. `sums` are from the last scan.
+    fn pass(&self, parent: Option<&Snapshot>, sums: &FolderSums) -> Result<Draft> {
+        if let Some(parent) = parent {
+            let cut_files = self.home.cut_files.load(Ordering::Relaxed);
+            // A parent can lack chunks, or have invalid folders. A whole pass repairs that, and reports any other error again.
+            if let Ok(Some(draft)) = self.write_changed_folders(parent, sums)
+                && self.home.cut_files.load(Ordering::Relaxed) == cut_files
+            {
+                return Ok(draft);
+            }
+            self.home.pipe.check()?;
+        }
         let mut parent = parent.cloned();
         for _ in 0..MAX_ATTEMPTS_PER_PASS {
             let cut_files = self.home.cut_files.load(Ordering::Relaxed);
-            let draft = self.write(parent.as_ref().as_slice(), &|| self.read_entries())?;
+            let draft = self.write(parent.as_ref().as_slice(), &|| {
+                self.read_entries(self.home.walk())
+            })?;
             if self.home.cut_files.load(Ordering::Relaxed) == cut_files {
                 return Ok(draft);
             }
@@ -239,12 +255,47 @@ impl Save<'_> {
             .expect("each attempt has added one"))
     }
 
-    fn read_entries(&self) -> Entries {
+    /// Writes a draft that takes the unchanged folders from the parent. Returns `None` if there are too few of them.
+    fn write_changed_folders(&self, parent: &Snapshot, sums: &FolderSums) -> Result<Option<Draft>> {
+        let unchanged = Arc::new(unchanged::find(self.home, sums, parent)?);
+        if unchanged.is_empty() {
+            return Ok(None);
+        }
+        // The walk can miss one of these folders, or have to enter it.
+        let seen = Arc::new(Mutex::new((0, Folders::new())));
+        let entries = self.read_entries(self.home.walk_except(unchanged.clone()));
+        let entries = entries.inspect({
+            let seen = seen.clone();
+            move |entry| {
+                let (count, taken) = &mut *seen.lock();
+                *count += 1;
+                if let Ok((entry, _)) = entry
+                    && entry.node.subtree.is_some()
+                {
+                    let folder = unchanged[&entry.path];
+                    *count += folder.total.entries;
+                    taken.insert(entry.path.clone(), folder);
+                }
+            }
+        });
+        let written = self.repository.write(&[parent], entries)?;
+        let (count, taken) = &*seen.lock();
+        let grafted = unchanged::graft(&self.repository, &written, taken)?;
+        // Each snapshot has its own copy of the index.
+        drop(written);
+        let draft = self.read_back(grafted)?;
+        if draft.stamps.len() != *count {
+            return Err(Error::Incomplete);
+        }
+        Ok(Some(draft))
+    }
+
+    fn read_entries(&self, walk: Walk) -> Entries {
         let home = self.home.clone();
         let reads = StableReads::new(home.clone());
         // The walk enters a folder before its attributes are read.
         let mut last_failed = None::<PathBuf>;
-        Box::new(self.home.walk().filter_map_ok(move |mut found| {
+        Box::new(walk.filter_map_ok(move |mut found| {
             if last_failed
                 .as_ref()
                 .is_some_and(|failed| found.entry.path.starts_with(failed))
@@ -268,7 +319,9 @@ impl Save<'_> {
     fn changes(&self, draft: &Draft) -> Result<Changes> {
         let mut bytes = 0_u64;
         let mut names = Vec::new();
+        let mut sums = FolderSums::default();
         let scan = self.home.scan(|entry| {
+            sums.add(entry);
             if draft.stamps.contains(&entry.stamp()) {
                 return;
             }
@@ -282,6 +335,7 @@ impl Save<'_> {
             bytes,
             names,
             skipped: scan.skipped,
+            sums,
         })
     }
 
@@ -367,6 +421,7 @@ impl Save<'_> {
         let mut stamps = HashSet::new();
         let mut fingerprint = 0_u128;
         let mut blobs = Blobs::from([(BlobType::Tree, *snapshot.root())]);
+        let mut stored_bytes = snapshot.stored_bytes(BlobType::Tree, *snapshot.root())?;
         for entry in snapshot.entries() {
             let entry = entry?;
             let stamp = entry.stamp();
@@ -375,12 +430,16 @@ impl Save<'_> {
             self.home.pipe.advance(0)?;
             let node = &entry.node;
             snapshot.length(node)?;
-            blobs.extend(node.content.iter().flatten().map(|id| (BlobType::Data, **id)));
-            blobs.extend(node.subtree.map(|id| (BlobType::Tree, *id)));
+            // Now, while the processor's cache still has that part of the index.
+            let chunks = node.content.iter().flatten().map(|id| (BlobType::Data, **id));
+            for (kind, id) in chunks.chain(node.subtree.map(|id| (BlobType::Tree, *id))) {
+                if blobs.insert((kind, id)) {
+                    stored_bytes += snapshot.stored_bytes(kind, id)?;
+                }
+            }
         }
-        let stored = blobs.iter().map(|(kind, id)| snapshot.stored_bytes(*kind, *id));
         Ok(Draft {
-            stored_bytes: stored.sum::<Result<_>>()?,
+            stored_bytes,
             snapshot,
             stamps,
             fingerprint,

@@ -27,6 +27,7 @@ use crate::entry::{Budget, Entry, MAX_FOLDER_ENTRIES, describe, read_attributes}
 use crate::error::{At as _, Error, Result};
 use crate::pipe::Pipe;
 use crate::protocol::{Job, Mark};
+use crate::unchanged::Folders;
 
 /// A program that has a lease on a file gets one second to release it. A blocking call would wait for 45.
 const LEASE_ATTEMPTS: usize = 50;
@@ -82,7 +83,13 @@ impl Home {
 
     /// Returns all entries, sorted by path. The caller must stop at the first error.
     pub(crate) fn walk(&self) -> Walk {
+        self.walk_except(Arc::default())
+    }
+
+    /// Like [`Home::walk`], but does not enter these folders. Their entries get the `subtree` that they have in the parent.
+    pub(crate) fn walk_except(&self, unchanged: Arc<Folders>) -> Walk {
         Walk {
+            unchanged,
             is_new: true,
             home: self.clone(),
             levels: Vec::new(),
@@ -265,6 +272,7 @@ impl Found {
 
 pub(crate) struct Walk {
     home: Home,
+    unchanged: Arc<Folders>,
     /// The top folder is not listed yet.
     is_new: bool,
     /// Open folders, from the top folder down to the current folder.
@@ -325,13 +333,19 @@ impl Walk {
             return Ok(None);
         };
         let handle = Arc::new(handle);
-        let node = handle.describe(name, &stat).at(path)?;
+        let mut node = handle.describe(name, &stat).at(path)?;
 
         // Count on a copy, so that a skipped entry uses none of the budget.
         let mut budget = self.home.budget;
         budget.add(path, node.meta.size)?;
         if node.is_dir() {
-            self.enter(path.to_owned(), handle.clone())?;
+            // An unchanged folder still counts against the limits.
+            match self.unchanged.get(path) {
+                Some(folder) if budget.add_all(folder.total.entries, folder.total.bytes) => {
+                    node.subtree = Some(folder.tree)
+                }
+                Some(_) | None => self.enter(path.to_owned(), handle.clone())?,
+            }
         } else if stat.mode() & READABLE_BY_ALL != READABLE_BY_ALL {
             // The file may be unreadable. Try it now: each walk must skip the same entries, whether it reads them or not.
             handle.open(&mut node.clone()).at(path)?;

@@ -145,6 +145,27 @@ fn added_files_change_no_earlier_save() {
     }
 }
 
+/// A save of a large home reads all folders of its base.
+#[test]
+fn endless_base_does_not_stop_a_save() {
+    let caller = Caller::new("");
+    caller.save(None);
+    caller.sh(crate::unchanged::LARGE);
+    let mut forger = Forger {
+        caller: &caller,
+        packs: Vec::new(),
+    };
+    let mut nodes = Vec::new();
+    for _ in 0..60 {
+        let below = forger.tree(&nodes, None);
+        nodes = ["x", "y"]
+            .map(|name| json!({ "name": name, "type": "dir", "subtree": below }))
+            .into();
+    }
+    caller.restore(caller.save(Some(forger.save(&nodes))), None);
+    caller.assert_equal("home", "other");
+}
+
 /// An agent that knows the password, and writes any files. Each blob gets a pack without a header.
 struct Forger<'a> {
     caller: &'a Caller,

@@ -9,3 +9,4 @@ mod forks;
 mod hostile;
 mod round_trips;
 mod trees;
+mod unchanged;
