@@ -104,12 +104,26 @@ async fn status_names_a_bucket_that_keeps_erased_files() {
         &dev,
         &format!("{put} {endpoint}/homes; {put} {endpoint}/homes?versioning= -d '{versioning}'"),
     );
+    // Regression: MinIO still lists an erased repository, which the status called unknown.
+    let [erased, foreign] = ["1-1-1-0123456789abcdef", "2-2-2-0123456789abcdef"];
+    for (method, repository) in [("PUT", erased), ("DELETE", erased), ("PUT", foreign)] {
+        on_host(
+            &dev,
+            &format!("{put} -X {method} {endpoint}/homes/{repository}/config -d ''"),
+        );
+    }
     set(&mut dev.file.nodes[0].command, "--home-store", "s3://homes");
     restart_with_other_store(&mut dev).await;
-    wait_for(&dev, "cluster", |cluster| {
-        cluster.to_string().contains(KEEPS_VERSIONS)
+    let cluster = wait_for(&dev, "cluster", |cluster| {
+        let status = cluster.to_string();
+        status.contains(KEEPS_VERSIONS) && status.contains("unknown_repositories")
     })
-    .await;
+    .await
+    .to_string();
+    assert!(
+        cluster.contains(foreign) && !cluster.contains(erased),
+        "{cluster}"
+    );
 }
 
 /// Regression: the error spoke of a rename.

@@ -68,6 +68,8 @@ pub struct HomeStore {
     /// Files that had the right hash at a recent read, with their times.
     verified: Mutex<VecDeque<ObjectMeta>>,
     has_failed_write: AtomicBool,
+    /// Repositories that a bucket lists, although all their files are deleted.
+    erased: Mutex<BTreeSet<RepositoryId>>,
 }
 
 /// A read or write of one file.
@@ -103,7 +105,9 @@ pub(crate) type Range = (u32, u32);
 pub enum StoreError {
     #[error("the store is full; an operator must free or add space")]
     Full,
-    #[error("the store has failed; operators find the cause in the logs of the nodes")]
+    #[error(
+        "the store has failed; operators find the cause in `regent cluster status`, or in the logs of the nodes"
+    )]
     Failed,
     #[error("no node with the store can be reached")]
     Unreachable,
@@ -166,6 +170,7 @@ impl HomeStore {
             manifest_error: Mutex::default(),
             verified: Mutex::default(),
             has_failed_write: AtomicBool::new(false),
+            erased: Mutex::default(),
         })
     }
 

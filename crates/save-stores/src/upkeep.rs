@@ -327,7 +327,9 @@ impl Watch<'_> {
             let records = [&before, &after].map(|view| view.state.repository(&id));
             let mut records = records.into_iter().flatten().peekable();
             if records.peek().is_none() {
-                unknown.push(id);
+                if unknown.len() < MAX_UNKNOWN && !store.is_erased(&id).await.ok()? {
+                    unknown.push(id);
+                }
             } else if !records.any(|one| one.mirrors.contains_key(own) || one.surplus.contains(own)) {
                 let report = ReportMirror {
                     repository: id,
@@ -338,7 +340,6 @@ impl Watch<'_> {
                 self.propose(Operation::ReportMirror(report)).await;
             }
         }
-        unknown.truncate(MAX_UNKNOWN);
         Some(unknown)
     }
 

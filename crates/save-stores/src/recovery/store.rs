@@ -114,7 +114,11 @@ pub async fn read(setting: &str, key: &RecoveryKey) -> Result<StoreContent, Stri
             });
         }
     }
-    content.saves.extend(others.iter().map(unnamed));
+    for id in &others {
+        if !store.is_erased(id).await.map_err(|error| error.to_string())? {
+            content.saves.push(unnamed(id));
+        }
+    }
     content.warnings.dedup();
     Ok(content)
 }

@@ -3,8 +3,10 @@
 use std::error::Error;
 use std::sync::Arc;
 
+use futures::TryStreamExt as _;
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectStore, ObjectStoreExt as _};
+use regent_types::RepositoryId;
 
 use super::{HomeStore, PROBE_FILE};
 
@@ -51,6 +53,25 @@ pub(super) fn open(_: &str) -> Result<Opened, Box<dyn Error>> {
 }
 
 impl HomeStore {
+    /// Returns true if a listed repository has no files. With versioning, `MinIO` lists a folder until its last version has expired.
+    pub(crate) async fn is_erased(&self, repository: &RepositoryId) -> object_store::Result<bool> {
+        if self.folder.is_some() {
+            return Ok(false);
+        }
+        if self.erased.lock().contains(repository) {
+            return Ok(true);
+        }
+        let first = self
+            .objects
+            .list(Some(&repository.as_str().into()))
+            .try_next()
+            .await?;
+        if first.is_none() {
+            self.erased.lock().insert(repository.clone());
+        }
+        Ok(first.is_none())
+    }
+
     /// Returns true if a file can still be read after its deletion. A version id does not show that: Garage sends one for each
     /// write, and keeps no versions.
     pub(crate) async fn keeps_deleted_files(&self) -> object_store::Result<bool> {
