@@ -39,6 +39,8 @@ UNKNOWN_ISSUER_CODES = (2, 7, 18, 19, 20, 21)
 MAX_SHORT_REQUESTS = 64
 # Senders use the same few URLs for each command.
 MAX_CACHED_URLS = 256
+# The most records that a node returns in one page.
+PAGE_SIZE = 1000
 
 T = TypeVar("T")
 Kind = Literal["read", "write", "once"]
@@ -111,7 +113,7 @@ class Transport:
         """Returns the records of a list. A page has them under the last segment of its path."""
         records, cursor = [], None
         while True:
-            page = await self.call("GET", route(*segments, **query, cursor=cursor))
+            page = await self.call("GET", route(*segments, **query, limit=PAGE_SIZE, cursor=cursor))
             records += page[segments[-1]]
             if not (cursor := page.get("nextCursor")):
                 return records
