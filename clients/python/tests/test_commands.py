@@ -153,4 +153,7 @@ async def test_session_is_read_again_only_after_a_change() -> None:
 async def test_list_follows_its_cursor() -> None:
     async with scripted({"agents": [1], "nextCursor": "n"}, {"agents": [2]}) as (client, requests):
         assert len(await client.agents.list(labels={"a": "b", "c": "d"}, region="eu")) == 2
-    assert [request.line.partition("region")[2] for request in requests] == ["=eu&limit=1000", "=eu&limit=1000&cursor=n"]
+    assert [request.line.partition("region")[2] for request in requests] == [
+        "=eu&limit=1000",
+        "=eu&limit=1000&cursor=n",
+    ]

@@ -39,8 +39,7 @@ export function SavedFiles({ home, snapshot }: { home: Home; snapshot: string })
     };
   }, [home.id, snapshot, folder]);
 
-  const archiveOf = async (name: string) =>
-    receive((await read('/export', `${folder}/${name}`)).body!, MAX_DOWNLOAD);
+  const archiveOf = async (name: string) => receive((await read('/export', `${folder}/${name}`)).body!, MAX_DOWNLOAD);
   const restore = async (name: string) => {
     if (!home.session) throw new Error('Start a session with this home first, or download the file.');
     setError('');

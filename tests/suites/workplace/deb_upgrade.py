@@ -19,8 +19,6 @@ from machines import cases, eventually, shell
 from machines.cluster import assert_healthy, init_and_join, wait_for
 from run import SESSION, Browser, Day, name_server, set_up, share_programs
 
-SET_SECRET = "echo hunter2 | regent secret set key"
-
 
 def nothing_restarts_or_is_lost(network):
     share_programs(network)
@@ -36,6 +34,7 @@ def nothing_restarts_or_is_lost(network):
     eventually(assert_healthy, *nodes)
     laptop = network.laptop
     set_up(nodes, laptop)
+    laptop.run("echo hunter2 | regent secret set key")
 
     with name_server(network, nodes), closing(Browser()) as browser:
         day = Day(nodes, laptop, browser)
@@ -61,6 +60,9 @@ def upgrade(day, load):
     leader = next(member["http"] for member in status["members"] if member["id"] == status["leader"])
     first, second, last = sorted(day.nodes, key=lambda node: node.url == leader)
 
+    # A request that needs the new feature level.
+    set_budget = f"REGENT_TOKEN={first.run('regent token create --user admin --permanent')} regent cluster budget 2Gi"
+
     def step(word, node, version):
         print(f"   {version} on {node.name}")
         day.survives(word, partial(install, node, version))
@@ -70,16 +72,16 @@ def upgrade(day, load):
     step("first", first, "new")
     step("second", second, "new")
     laptop.fails(
-        f"{SET_SECRET} --url {first.url} --ca-file ca.pem", f"an older version or are down: node {status['leader']}"
+        f"{set_budget} --url {first.url} --ca-file ca.pem", f"an older version or are down: node {status['leader']}"
     )
-    laptop.fails(f"{SET_SECRET} --url {last.url} --ca-file ca.pem", "older version")
+    laptop.fails(f"{set_budget} --url {last.url} --ca-file ca.pem", "older version")
     laptop.run("regent home snapshot workspace mixed")
     step("backwards", second, "old")
     step("forwards", second, "new")
     step("last", last, "new")
 
     # The request waits for the feature level.
-    laptop.run(SET_SECRET)
+    laptop.run(set_budget)
     wait_for(first, "regent cluster status", f".featureLevel > {load.first_level}")
     load.wait_for_comparison_of_tables()
     load.check()
