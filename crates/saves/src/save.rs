@@ -439,11 +439,11 @@ impl Save<'_> {
             }
         }
         Ok(Draft {
-            stored_bytes,
             snapshot,
             stamps,
             fingerprint,
             blobs,
+            stored_bytes,
         })
     }
 

@@ -59,6 +59,7 @@ impl FolderSums {
     /// Returns the sum of everything below each folder.
     fn totals(&self) -> HashMap<&Path, Sum> {
         let mut totals = HashMap::<_, Sum>::new();
+        #[expect(clippy::iter_over_hash_type, reason = "a sum is the same in any order")]
         for (folder, sum) in &self.0 {
             for above in folder.ancestors() {
                 totals.entry(above).or_default().add(*sum);
@@ -90,7 +91,7 @@ pub(crate) fn find(home: &Home, scanned: &FolderSums, parent: &Snapshot) -> Resu
     // A hostile parent can have any size. One that is much larger than the home takes longer to read than the home.
     let mut budget = home.budget;
     let mut saved = FolderSums::default();
-    let mut trees = HashMap::new();
+    let mut trees = Vec::new();
     for entry in parent.entries() {
         let entry = entry?;
         home.pipe.advance(0)?;

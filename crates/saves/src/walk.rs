@@ -342,7 +342,7 @@ impl Walk {
             // An unchanged folder still counts against the limits.
             match self.unchanged.get(path) {
                 Some(folder) if budget.add_all(folder.total.entries, folder.total.bytes) => {
-                    node.subtree = Some(folder.tree)
+                    node.subtree = Some(folder.tree);
                 }
                 Some(_) | None => self.enter(path.to_owned(), handle.clone())?,
             }
