@@ -257,7 +257,7 @@ impl Save<'_> {
 
     /// Writes a draft that takes the unchanged folders from the parent. Returns `None` if there are too few of them.
     fn write_changed_folders(&self, parent: &Snapshot, sums: &FolderSums) -> Result<Option<Draft>> {
-        let unchanged = Arc::new(unchanged::find(self.home, sums, parent)?);
+        let unchanged = Arc::new(unchanged::find(sums, parent, self.home.budget, &self.home.pipe)?);
         if unchanged.is_empty() {
             return Ok(None);
         }

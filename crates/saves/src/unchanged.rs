@@ -13,11 +13,11 @@ use std::path::{Path, PathBuf};
 use rustic_core::TreeId;
 use rustic_core::repofile::Tree;
 
-use crate::entry::Entry;
+use crate::entry::{Budget, Entry};
 use crate::error::{Error, Result};
+use crate::pipe::Pipe;
 use crate::repository::{Repository, Snapshot};
 use crate::trees::TreeWriter;
-use crate::walk::Home;
 
 /// Fewer unchanged entries are written again. That takes less time than the further pack and index file.
 const MIN_ENTRIES: usize = 1_000;
@@ -81,7 +81,12 @@ pub(crate) struct Folder {
 pub(crate) type Folders = HashMap<PathBuf, Folder>;
 
 /// Returns the outermost unchanged folders, or none if they would save no time.
-pub(crate) fn find(home: &Home, scanned: &FolderSums, parent: &Snapshot) -> Result<Folders> {
+pub(crate) fn find(
+    scanned: &FolderSums,
+    parent: &Snapshot,
+    mut budget: Budget,
+    pipe: &Pipe,
+) -> Result<Folders> {
     let current = scanned.totals();
     let entries = current.get(Path::new("")).map_or(0, |total| total.entries);
     if entries < MIN_ENTRIES {
@@ -89,12 +94,11 @@ pub(crate) fn find(home: &Home, scanned: &FolderSums, parent: &Snapshot) -> Resu
     }
 
     // A hostile parent can have any size. One that is much larger than the home takes longer to read than the home.
-    let mut budget = home.budget;
     let mut saved = FolderSums::default();
     let mut trees = Vec::new();
     for entry in parent.entries() {
         let entry = entry?;
-        home.pipe.advance(0)?;
+        pipe.advance(0)?;
         if budget.add(&entry.path, 0).is_err() || budget.entries > 2 * entries {
             return Ok(Folders::new());
         }
