@@ -68,7 +68,7 @@ pub struct HomeStore {
     /// Files that had the right hash at a recent read, with their times.
     verified: Mutex<VecDeque<ObjectMeta>>,
     has_failed_write: AtomicBool,
-    /// Repositories that a bucket lists, although all their files are deleted.
+    /// Repositories that a bucket lists, although all their files are deleted. Never longer than the last list.
     erased: Mutex<BTreeSet<RepositoryId>>,
 }
 
@@ -451,10 +451,12 @@ impl HomeStore {
             _ => false,
         };
         let folders = self.objects.list_with_delimiter(None).await?.common_prefixes;
-        Ok(folders
+        let listed: BTreeSet<RepositoryId> = folders
             .iter()
             .filter_map(|folder| folder.filename().filter(is_repository)?.parse().ok())
-            .collect())
+            .collect();
+        self.erased.lock().retain(|id| listed.contains(id));
+        Ok(listed.into_iter().collect())
     }
 
     pub(crate) async fn delete(&self, repository: &RepositoryId) -> std::io::Result<()> {

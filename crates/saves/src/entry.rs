@@ -176,7 +176,7 @@ impl Budget {
         }
     }
 
-    /// Adds entries whose depth was checked before. Returns false, and adds none, if they would exceed a limit.
+    /// Adds the entries of a scanned folder, without a check of their depth. Returns false, and adds none, if they would exceed a limit.
     pub(crate) fn add_all(&mut self, entries: usize, bytes: u64) -> bool {
         let fits =
             self.entries + entries <= MAX_ENTRIES && self.bytes.saturating_add(bytes) <= self.max_bytes;

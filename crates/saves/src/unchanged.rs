@@ -19,8 +19,13 @@ use crate::pipe::Pipe;
 use crate::repository::{Repository, Snapshot};
 use crate::trees::TreeWriter;
 
-/// Fewer unchanged entries are written again. That takes less time than the further pack and index file.
+/// Least number of entries that a pass leaves out. Fewer do not justify the further pack and index file of a graft.
 const MIN_ENTRIES: usize = 1_000;
+/// Limit of the memory for the sums of one home or snapshot: enough for about 200,000 folders. A single path can have 64 KiB.
+/// Beyond the limit, a pass enters all folders.
+const MAX_SUMS_BYTES: usize = 32 << 20;
+/// Memory for the sum of a folder, besides its path.
+const SUM_BYTES: usize = 100;
 
 /// Sum of some entries.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -40,27 +45,40 @@ impl Sum {
 
 /// Sum of the entries that are directly in each folder.
 #[derive(Default)]
-pub(crate) struct FolderSums(HashMap<PathBuf, Sum>);
+pub(crate) struct FolderSums {
+    by_folder: HashMap<PathBuf, Sum>,
+    memory: usize,
+}
 
 impl FolderSums {
     pub(crate) fn add(&mut self, entry: &Entry) {
+        if self.is_over_limit() {
+            return;
+        }
         let folder = entry.path.parent().expect("an entry has a name");
         let own = Sum {
             digest: entry.full_stamp(),
             entries: 1,
             bytes: entry.node.meta.size,
         };
-        match self.0.get_mut(folder) {
-            Some(sum) => sum.add(own),
-            None => drop(self.0.insert(folder.to_owned(), own)),
+        if let Some(sum) = self.by_folder.get_mut(folder) {
+            sum.add(own);
+        } else {
+            self.memory += folder.as_os_str().len() + SUM_BYTES;
+            self.by_folder.insert(folder.to_owned(), own);
         }
+    }
+
+    /// Returns true if the sums lack entries, and must not be compared.
+    fn is_over_limit(&self) -> bool {
+        self.memory > MAX_SUMS_BYTES
     }
 
     /// Returns the sum of everything below each folder.
     fn totals(&self) -> HashMap<&Path, Sum> {
         let mut totals = HashMap::<_, Sum>::new();
         #[expect(clippy::iter_over_hash_type, reason = "a sum is the same in any order")]
-        for (folder, sum) in &self.0 {
+        for (folder, sum) in &self.by_folder {
             for above in folder.ancestors() {
                 totals.entry(above).or_default().add(*sum);
             }
@@ -87,6 +105,9 @@ pub(crate) fn find(
     mut budget: Budget,
     pipe: &Pipe,
 ) -> Result<Folders> {
+    if scanned.is_over_limit() {
+        return Ok(Folders::new());
+    }
     let current = scanned.totals();
     let entries = current.get(Path::new("")).map_or(0, |total| total.entries);
     if entries < MIN_ENTRIES {
@@ -99,15 +120,17 @@ pub(crate) fn find(
     for entry in parent.entries() {
         let entry = entry?;
         pipe.advance(0)?;
-        if budget.add(&entry.path, 0).is_err() || budget.entries > 2 * entries {
+        saved.add(&entry);
+        if saved.is_over_limit() || budget.add(&entry.path, 0).is_err() || budget.entries > 2 * entries {
             return Ok(Folders::new());
         }
-        saved.add(&entry);
-        trees.extend(entry.node.subtree.map(|tree| (entry.path, tree)));
+        if current.contains_key(entry.path.as_path()) {
+            trees.extend(entry.node.subtree.map(|tree| (entry.path, tree)));
+        }
     }
 
     let saved = saved.totals();
-    let is_unchanged = |path: &Path| current.contains_key(path) && current.get(path) == saved.get(path);
+    let is_unchanged = |path: &Path| current.get(path) == saved.get(path);
     let is_outermost = |path: &Path| {
         path.parent()
             .is_none_or(|above| above.as_os_str().is_empty() || !is_unchanged(above))

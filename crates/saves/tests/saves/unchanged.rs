@@ -79,6 +79,28 @@ fn unchanged_folders_count_against_the_limit() {
     assert_eq!(caller.sh("ls ../other"), "d\ntop\n");
 }
 
+/// The sums keep the path of each folder, so a home must not be able to give them any size.
+#[test]
+#[ignore = "slow"]
+fn home_with_too_many_long_paths_gets_a_whole_pass() {
+    let deep = "name=$(printf %0250d); for n in $(seq 200); do mkdir $name; cd -P $name; done";
+    let caller = Caller::new(&format!("{LARGE}; {deep}; mkdir -p $(seq -f %g/below 700)"));
+    let base = caller.save(None);
+    caller.sh("echo 2 > top");
+    let mut indexes = 0;
+    let outcome = caller.try_save(Some(base), |request| {
+        indexes += usize::from(ends_pass(request));
+        None
+    });
+    let outcome = outcome.unwrap();
+    assert_eq!((outcome.is_exact, outcome.skipped, indexes), (true, None, 1));
+    caller.restore(outcome.mark, None);
+    assert_eq!(
+        caller.sh("cd ../other; cat top; find . -name below | wc -l"),
+        "2\n701\n"
+    );
+}
+
 #[test]
 #[ignore = "needs restic"]
 fn restic_checks_and_restores_random_changes_and_their_forks() {
