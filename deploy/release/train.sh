@@ -3,6 +3,7 @@
 #
 #   deploy/release/train.sh REGENT
 #
+# The load of the benchmarks does not belong here: their figures would then flatter the release.
 # Code that does not run here is optimised for size. A process writes its counters only at its exit, so none is killed.
 set -euo pipefail
 regent=$(realpath "$1")
@@ -10,18 +11,16 @@ repository=$(realpath "$(dirname "$0")/../..")
 work=$(mktemp -d)
 host=127.$((RANDOM % 250 + 1)).$((RANDOM % 250)).1
 sessions=8
+workers=4
 nodes=()
 
 main() {
-  # Many records, and high rates.
-  cargo run --release --locked --manifest-path "$repository/benches/load/Cargo.toml" -- --regent "$regent" --out "$work" \
-    --system regent --only write,read,lease,watch,keepalive,restart,streams --records 20000 --rounds 1 --trials 1 --seconds 2 --warm-up 0
-
   cd "$work"
   trap finish EXIT
   unset "${!REGENT_@}"
   start_cluster
   run_sessions
+  run_fleet
   send_requests
   for id in 1 2 3; do
     kill "${nodes[id]}"
@@ -51,7 +50,7 @@ start_node() {
   nodes[$1]=$!
 }
 
-# Starts sessions, fills and saves their homes, and restores them.
+# Starts sessions, fills and saves their homes, restores them, and reads a page.
 run_sessions() {
   # shellcheck disable=SC2016 # The inner shell expands the variable.
   timeout 60 sh -c 'until "$0" agent get trainer; do sleep 0.2; done' "$regent" &> /dev/null
@@ -63,29 +62,50 @@ run_sessions() {
     "$regent" home snapshot "h$n" first
     "$regent" session exec "s$n" -- rm -r sources/server
     "$regent" home snapshot "h$n" second
-    "$regent" home revert "h$n" first
     "$regent" session hibernate "s$n" --wait
+    "$regent" home revert "h$n" first
     "$regent" session wake "s$n" --wait
     "$regent" lease hold "job-$n" -- true
     "$regent" cluster status || true
   done > /dev/null
+  "$regent" session create demo --name web --wait > /dev/null
+  "$regent" session port-forward web --address "$host" 9000:8080 &> /dev/null &
+  curl --no-progress-meter --fail --retry 30 --retry-all-errors --retry-delay 1 "http://$host:9000/#[1-500]" > /dev/null
   "$regent" cluster backup backup > /dev/null
+}
+
+# Starts workers with an action, a reader of events, and a queue of sessions.
+run_fleet() {
+  install -D /dev/stdin actions/count <<< $'#!/bin/sh\nexec wc -c'
+  for n in $(seq $workers); do
+    "$regent" agent register "worker-$n" --label role=worker
+    "$regent" agent serve "worker-$n" --actions actions 2> "worker-$n.log" &
+  done > /dev/null
+  "$regent" events &> /dev/null &
+  "$regent" template apply -f - <<< '{metadata: {name: job}, spec: {command: ["true"]}}'
+  repeat 150 api/v1/sessions --data '{"template": "job", "placement": {"region": "later"}, "whenFull": "queue"}'
 }
 
 # Sends the everyday requests to all nodes, over TLS.
 send_requests() {
-  # Curl repeats a request for each number of the fragment.
-  repeat() {
-    curl --no-progress-meter --fail --retry 30 --retry-all-errors --retry-delay 1 --parallel --parallel-max 16 --cacert ca.pem \
-      --header "Authorization: Bearer $REGENT_TOKEN" --header 'Content-Type: application/json' \
-      "https://$host:800[1-3]/$2#[1-$1]" "${@:3}" > /dev/null
-  }
   repeat 1 readyz
   repeat 100 "api/v1/sessions/s[1-$sessions]"
   repeat 100 "api/v1/sessions/s[1-$sessions]" --request PATCH --data "{\"tags\": [\"$RANDOM\"]}"
   repeat 100 api/v1/agents/trainer/commands?wait=30s --data '{"action": "unknown"}'
+  repeat 10 "api/v1/agents/worker-[1-$workers]/commands?wait=30s" --data '{"action": "count", "payload": {"words": ["a", "b"]}}'
+  repeat 3 api/v1/rollouts --data '{"labels": {"role": "worker"}, "action": "count"}'
+  # Most candidates find the lease taken.
+  repeat 10 'api/v1/leases/job-[1-20]/acquire' --data "{\"holder\": \"$RANDOM\", \"ttlMs\": 2000}" --no-fail
   repeat 20 'api/v1/{sessions,agents,commands,homes,leases,cluster}'
   repeat 20 metrics
+}
+
+# repeat TIMES PATH CURL_OPTION...
+repeat() {
+  # Curl repeats a request for each number of the fragment.
+  curl --no-progress-meter --fail --retry 30 --retry-all-errors --retry-delay 1 --parallel --parallel-max 16 --cacert ca.pem \
+    --header "Authorization: Bearer $REGENT_TOKEN" --header 'Content-Type: application/json' \
+    "https://$host:800[1-3]/$2#[1-$1]" "${@:3}" > /dev/null
 }
 
 finish() {
