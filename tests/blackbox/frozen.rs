@@ -1,5 +1,9 @@
 //! Opens the data folder, the backup, the store and the machine of every release in `tests/blackbox/frozen`, and expects the
 //! records and files of that release. The script `freeze.sh` in that folder describes the files.
+//!
+//! No node starts on the files in `format-1`, but a restore takes them.
+
+mod format_1;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -21,7 +25,7 @@ const TOKEN: &str = "frozen-token-of-the-admin";
 /// The node is one of two voters. Without a quorum it proposes nothing, so no record expires.
 #[tokio::test]
 async fn data_folder_of_every_release_is_read() {
-    for release in releases() {
+    for release in startable_releases() {
         let mut node = Node::new();
         unpack(&release.join("data.tar.gz"), node.folder.path());
         node.start();
@@ -33,15 +37,7 @@ async fn data_folder_of_every_release_is_read() {
 async fn backup_of_every_release_is_restored() {
     for release in releases() {
         let mut node = Node::new();
-        node.run(
-            regent_command()
-                .args(["cluster", "restore"])
-                .arg(release.join("state.backup"))
-                .args(["--recovery-key-file", "-"])
-                .stdin(std::fs::File::open(release.join("recovery-key")).unwrap())
-                .args(["--data", "data", "--node-id", "1", "--peer", &node.peer])
-                .args(["--http", &node.url(), "--keep-tokens", "--old-cluster-is-dead"]),
-        );
+        node.restore(&release);
         node.start();
         node.expect(&release.join("restored.json")).await;
     }
@@ -50,7 +46,7 @@ async fn backup_of_every_release_is_restored() {
 /// No save has the file, so it can come only from the data folder of the agent.
 #[tokio::test]
 async fn machine_of_every_release_starts_with_its_home() {
-    for release in releases() {
+    for release in startable_releases() {
         let mut machine = Machine::unpack(&release);
         machine.start().await;
         machine.stdout("session create plain --name reader --user admin --home kept --wait");
@@ -92,11 +88,7 @@ async fn store_of_every_release_returns_its_homes() {
         for lost in ["node", "agent"] {
             fs::remove_dir_all(machine.file(lost)).unwrap();
         }
-        machine.stdout(&format!(
-            "cluster restore old.backup --recovery-key-file recovery-key --data node --node-id 1 --peer {} --http https://{} \
-             --keep-tokens --old-cluster-is-dead",
-            machine.peer, machine.http
-        ));
+        machine.restore();
         machine.start().await;
         machine
             .wait_for("home list -o json", |homes| {
@@ -119,6 +111,10 @@ fn releases() -> Vec<PathBuf> {
     let releases: Vec<PathBuf> = paths.filter(|path| path.is_dir()).collect();
     assert!(!releases.is_empty(), "tests/blackbox/frozen has no release");
     releases
+}
+
+fn startable_releases() -> impl Iterator<Item = PathBuf> {
+    releases().into_iter().filter(|path| *path != format_1::folder())
 }
 
 fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
@@ -147,8 +143,15 @@ impl Node {
         format!("http://{}", self.http)
     }
 
-    /// Runs a command in the temporary folder. It must succeed.
-    fn run(&self, command: &mut Command) {
+    fn restore(&self, release: &Path) {
+        let mut command = regent_command();
+        command
+            .args(["cluster", "restore"])
+            .arg(release.join("state.backup"))
+            .args(["--recovery-key-file", "-"])
+            .stdin(File::open(release.join("recovery-key")).unwrap())
+            .args(["--data", "data", "--node-id", "1", "--peer", &self.peer])
+            .args(["--http", &self.url(), "--keep-tokens", "--old-cluster-is-dead"]);
         let output = command.current_dir(self.folder.path()).output().unwrap();
         assert!(output.status.success(), "{command:?}: {output:?}");
     }
@@ -172,9 +175,13 @@ impl Node {
 
     /// Requests each path in a file, and compares the response with the one in the file.
     async fn expect(&self, file: &Path) {
+        let responses = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();
+        self.expect_responses(file, &responses).await;
+    }
+
+    async fn expect_responses(&self, file: &Path, responses: &Value) {
         regent_tls::install_provider();
         let client = Client::new([self.url()], Some(TOKEN.to_owned())).unwrap();
-        let responses: Value = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();
         let log = || fs::read_to_string(self.folder.path().join("log")).unwrap();
         // Until openraft has started, the node reports term 0, and the voters of its command line.
         eventually_or("the start of openraft", &log, || async {
@@ -228,6 +235,14 @@ impl Machine {
             fs::write(machine.file(name), content).unwrap();
         }
         machine
+    }
+
+    fn restore(&self) {
+        self.stdout(&format!(
+            "cluster restore old.backup --recovery-key-file recovery-key --data node --node-id 1 --peer {} --http https://{} \
+             --keep-tokens --old-cluster-is-dead",
+            self.peer, self.http
+        ));
     }
 
     /// Starts the node and the agent, and waits until the agent is online.

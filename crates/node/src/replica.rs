@@ -6,7 +6,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 
 use regent_raft::{CodecError, Evaluation, ListedMember};
-use regent_state::{Applied, Draft, RecordReader, Request, State, StateBuilder};
+use regent_state::{Applied, Draft, RecordReader, Request, State, StateBuilder, format_1};
 use regent_types::Revision;
 use regent_types::consensus::{EvaluationError, Installation, Meta};
 
@@ -53,7 +53,13 @@ impl regent_raft::State for Replica {
         chunks: &mut dyn Iterator<Item = Vec<u8>>,
     ) -> Result<Arc<dyn regent_raft::State>, CodecError> {
         regent_state::check_level(level)?;
-        Ok(Arc::new(Self(decode_chunks(chunks).map_err(codec_error)?)))
+        let mut chunks = chunks.peekable();
+        let state = if chunks.peek().is_some_and(|first| format_1::begins(first)) {
+            format_1::state(chunks)
+        } else {
+            decode_chunks(&mut chunks)
+        };
+        Ok(Arc::new(Self(state.map_err(codec_error)?)))
     }
 
     fn digest(&self) -> u64 {

@@ -39,7 +39,7 @@ impl<S: Rules> Backup<S> {
     /// Reads a whole backup, and verifies its checksums and the digest of its records. `path` is only for messages.
     pub fn read(path: &Path, input: impl Read) -> Result<Self, SnapshotError> {
         let mut input = BufReader::with_capacity(format::BUFFER_BYTES, input);
-        let (header, state) = format::read(path, &mut input, &S::default())?;
+        let (header, state) = format::read_backup(path, &mut input, &S::default())?;
         Ok(Self {
             state: typed(state),
             meta: header.meta(),

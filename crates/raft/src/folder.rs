@@ -19,6 +19,9 @@ use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+/// Advice for data that only another version can read.
+pub(crate) const USE_ITS_VERSION: &str = "keep the folder, and use the version that wrote it";
+
 /// A locked data folder. Dropping it releases the lock.
 #[derive(Debug)]
 pub(crate) struct DataFolder {
@@ -45,6 +48,15 @@ pub enum FolderError {
         #[source]
         source: io::Error,
     },
+}
+
+/// Returns what an operator can do with a log or snapshot whose format version this program does not start with.
+pub(crate) fn advice_for_format(version: u16) -> &'static str {
+    if version == 1 {
+        return "keep the folder, take a backup with the version that wrote it, and pass that to `regent init --restore` or \
+                `regent cluster restore` of this version";
+    }
+    USE_ITS_VERSION
 }
 
 /// Returns true if a node has already created its log in this data folder.

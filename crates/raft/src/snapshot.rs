@@ -33,4 +33,4 @@ mod tests;
 
 pub use self::error::SnapshotError;
 pub(crate) use self::file::{IncomingSnapshot, SnapshotFile};
-pub(crate) use self::store::{ReadAhead, SnapshotStore};
+pub(crate) use self::store::{ReadAhead, SnapshotStore, check_format};

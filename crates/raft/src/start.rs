@@ -31,7 +31,7 @@ use crate::options::Options;
 use crate::peer_handler::{NodePeerHandler, PeerService};
 use crate::propose::{self, Proposals, leader};
 use crate::read::{self, Reads};
-use crate::snapshot::{ReadAhead, erase, schedule};
+use crate::snapshot::{ReadAhead, check_format, erase, schedule};
 use crate::sockets::Port;
 use crate::state::{Rules, State};
 use crate::time::cluster_clock::ClusterClock;
@@ -71,6 +71,7 @@ async fn start(
     // Check the settings before any file is changed. The name of the cluster is not known yet.
     raft_config("regent", &options.timing, &options.snapshots)
         .map_err(|e| StartError::Config(e.to_string()))?;
+    check_format(&options.data)?;
 
     let read_ahead = {
         let data = options.data.clone();

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use object_store::ObjectStoreExt as _;
 use object_store::path::Path;
 use regent_state::record::RecoveryKey;
-use regent_state::{CodecError, Manifest};
+use regent_state::{CodecError, Manifest, format_1};
 use regent_types::HomeId;
 use regent_types::id::FileHash;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -92,7 +92,12 @@ impl<'a> Manifests<'a> {
             let Some(plain) = self.open(&path, &content) else {
                 return Err(ManifestError::Damaged(path));
             };
-            return Manifest::decode(&plain)
+            let manifest = if format_1::begins(&plain) {
+                format_1::manifest(&plain)
+            } else {
+                Manifest::decode(&plain)
+            };
+            return manifest
                 .map(Some)
                 .map_err(|error| ManifestError::Format(path, error));
         }

@@ -28,6 +28,7 @@ mod evaluate;
 pub mod event;
 #[doc(hidden)]
 pub mod faults;
+pub mod format_1;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;

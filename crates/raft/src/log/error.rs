@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use super::record::RecordError;
-use crate::folder::FolderError;
+use crate::folder::{FolderError, advice_for_format};
 
 /// Reason why the log failed.
 #[derive(Debug, thiserror::Error)]
@@ -22,14 +22,14 @@ pub enum LogError {
         what: String,
     },
     /// Another version of Regent wrote the data folder in a format that this one cannot read.
-    #[error(
-        "another version of Regent wrote {place}: {what}; keep the folder, and use the version that wrote it"
-    )]
+    #[error("another version of Regent wrote {place}: {what}; {advice}")]
     Format {
         /// The data folder.
         place: String,
         /// The record and its format version.
         what: String,
+        /// What the operator can do.
+        advice: &'static str,
     },
     /// The data folder cannot be used.
     #[error(transparent)]
@@ -77,7 +77,8 @@ impl LogError {
     pub(super) fn invalid(place: String, record: &str, error: &RecordError) -> Self {
         if let RecordError::Version(found) = error {
             let what = format!("{record} has format version {found}, which this build does not support");
-            return Self::Format { place, what };
+            let advice = advice_for_format((*found).into());
+            return Self::Format { place, what, advice };
         }
         let what = format!("{record} is invalid: {error}");
         Self::Damaged { place, what }

@@ -16,6 +16,7 @@ use super::identity::NodeIdentity;
 use super::manifest::{ClusterManifest, IdentityRecord};
 use crate::codec::CodecError;
 use crate::error::StartError;
+use crate::folder::USE_ITS_VERSION;
 use crate::log::{Log, LogError};
 
 /// Name of the identity record in the log's metadata.
@@ -42,6 +43,7 @@ pub(crate) fn load(log: &Log, data: &Path) -> Result<Option<IdentityRecord>, Log
         Err(error @ (CodecError::Version { .. } | CodecError::Unreleased)) => Err(LogError::Format {
             place: data.display().to_string(),
             what: format!("the identity record has {error}"),
+            advice: USE_ITS_VERSION,
         }),
         Err(error @ (CodecError::Empty | CodecError::Malformed(_))) => {
             Err(damaged(format!("the identity record is invalid: {error}")))

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 
 use regent_types::consensus::UnsupportedLevel;
 
+use crate::folder::advice_for_format;
+
 /// Reason why a snapshot could not be read, written or found.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
@@ -18,9 +20,9 @@ pub enum SnapshotError {
     },
     /// The file has a format version that this build does not support.
     #[error(
-        "the snapshot {} has format version {found}, but this build supports version {supported}: use the version of \
-         Regent that wrote it",
-        path.display()
+        "the snapshot {} has format version {found}, but this build supports version {supported}: {}",
+        path.display(),
+        advice_for_format(*found)
     )]
     Version {
         /// The snapshot file.
@@ -32,8 +34,8 @@ pub enum SnapshotError {
     },
     /// The checksums match, but the content is not in the format of this build.
     #[error(
-        "the snapshot {} has valid checksums, but this build cannot read its content ({what}); probably a build before \
-         release 0.1 wrote it: use the version of Regent that wrote it",
+        "the snapshot {} has valid checksums, but this build cannot read its content ({what}): use the version of \
+         Regent that wrote it",
         path.display()
     )]
     Content {

@@ -32,6 +32,8 @@ use crate::{codec, formats};
 /// Version of this format. A new format gets the next number, and old versions stay readable. The first four fields
 /// never change, so that every program can tell another version from damage.
 pub(super) const VERSION: u16 = 2;
+/// Version that only a restore reads. Its header has another field, and its chunks are in another encoding.
+const RESTORABLE_VERSION: u16 = 1;
 
 pub(super) const MAGIC: &[u8; 8] = b"RGNTSTAT";
 /// Maximum size of the header's body in bytes: enough for a membership of thousands of nodes. Limits memory
@@ -112,8 +114,26 @@ pub(crate) fn read(
     input: &mut impl Read,
     like: &dyn State,
 ) -> Result<(Header, Arc<dyn State>), SnapshotError> {
+    read_from(VERSION, path, input, like)
+}
+
+/// Like [`read`], but also accepts the version that only a restore reads.
+pub(crate) fn read_backup(
+    path: &Path,
+    input: &mut impl Read,
+    like: &dyn State,
+) -> Result<(Header, Arc<dyn State>), SnapshotError> {
+    read_from(RESTORABLE_VERSION, path, input, like)
+}
+
+fn read_from(
+    oldest_version: u16,
+    path: &Path,
+    input: &mut impl Read,
+    like: &dyn State,
+) -> Result<(Header, Arc<dyn State>), SnapshotError> {
     let mut input = SnapshotReader::new(path, input);
-    let header = input.header()?;
+    let header = input.header(oldest_version)?;
     let mut damage = None;
     let mut chunks = std::iter::from_fn(|| {
         input.chunk().unwrap_or_else(|error| {
@@ -152,9 +172,14 @@ pub(super) fn read_file(path: &Path, like: &dyn State) -> Result<(Header, Arc<dy
 /// Verifies the checksums of a snapshot without decoding the state.
 pub(crate) fn check(path: &Path, input: &mut impl Read) -> Result<(), SnapshotError> {
     let mut input = SnapshotReader::new(path, input);
-    input.header()?;
+    input.header(VERSION)?;
     while input.frame()?.is_some() {}
     Ok(())
+}
+
+/// Reads only the header of a snapshot.
+pub(super) fn read_header(path: &Path, input: &mut impl Read) -> Result<Header, SnapshotError> {
+    SnapshotReader::new(path, input).header(VERSION)
 }
 
 pub(super) fn header_checksum(version: u16, body: &[u8]) -> u32 {
@@ -248,7 +273,7 @@ impl<'a, R: Read> SnapshotReader<'a, R> {
         Ok(Some(raw_len as usize))
     }
 
-    fn header(&mut self) -> Result<Header, SnapshotError> {
+    fn header(&mut self, oldest_version: u16) -> Result<Header, SnapshotError> {
         let mut magic = [0; MAGIC.len()];
         self.fill(&mut magic)?;
         if magic != *MAGIC {
@@ -267,14 +292,20 @@ impl<'a, R: Read> SnapshotReader<'a, R> {
         if header_checksum(version, &body) != checksum {
             return Err(self.damaged("checksum mismatch in the header".to_owned()));
         }
-        if version != VERSION {
+        if !(oldest_version..=VERSION).contains(&version) {
             return Err(SnapshotError::Version {
                 path: self.path.to_owned(),
                 found: version,
                 supported: VERSION,
             });
         }
-        codec::decode_body(&body).map_err(|error| self.unreadable(format!("the header is invalid: {error}")))
+        let header = if version == RESTORABLE_VERSION {
+            let fields = codec::decode_body::<(u32, u64, formats::SnapshotMeta)>(&body);
+            fields.map(|(feature_level, _revision_base, meta)| Header { feature_level, meta })
+        } else {
+            codec::decode_body(&body)
+        };
+        header.map_err(|error| self.unreadable(format!("the header is invalid: {error}")))
     }
 
     fn trailer(&mut self, frames: u64) -> Result<(), SnapshotError> {

@@ -60,6 +60,19 @@ pub(crate) struct ReadAhead {
     content: Result<(Header, Arc<dyn State>), SnapshotError>,
 }
 
+/// Fails if the newest snapshot has another format. Changes no file, whereas sled does when it opens the log.
+pub(crate) fn check_format(data: &Path) -> Result<(), SnapshotError> {
+    // [`SnapshotStore::open`] handles all other faults.
+    let mut paths = list(&snapshot_folder(data), SNAPSHOT_EXTENSION).unwrap_or_default();
+    if let Some(path) = paths.pop()
+        && let Ok(mut file) = File::open(&path)
+        && let Err(error @ SnapshotError::Version { .. }) = format::read_header(&path, &mut file)
+    {
+        return Err(error);
+    }
+    Ok(())
+}
+
 impl ReadAhead {
     /// Changes no file. Returns `None` if there is no snapshot; [`SnapshotStore::open`] reports an unreadable folder.
     pub(crate) fn newest(data: &Path, like: &dyn State) -> Option<Self> {

@@ -107,23 +107,87 @@ fn identity(part: &KeyPart) -> Identity {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
     use std::fs;
 
     use regent_state::State;
+    use regent_types::HomeId;
+    use serde_json::Value;
 
     use super::*;
+
+    const FROZEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/blackbox/frozen");
+
+    fn frozen_backup(folder: &Path) -> Backup {
+        let key = parse_key(fs::read_to_string(folder.join("recovery-key")).unwrap().trim());
+        let path = folder.join("state.backup");
+        read(&path, fs::File::open(&path).unwrap(), key.as_ref()).unwrap()
+    }
+
+    /// Compares with the responses that its own version gave. A restored cluster would already have removed old records.
+    #[test]
+    fn backup_in_format_1_is_read_whole() {
+        let folder = Path::new(FROZEN).join("format-1");
+        let state = frozen_backup(&folder).state;
+        let responses: BTreeMap<String, Value> =
+            serde_json::from_slice(&fs::read(folder.join("data.json")).unwrap()).unwrap();
+        let listed = |table: &str| {
+            let (_, response) = (responses.iter())
+                .find(|(path, _)| path.starts_with(&format!("{table}?")))
+                .unwrap();
+            response[table].as_array().unwrap().clone()
+        };
+        let counts = [
+            ("users", state.users().len()),
+            ("tokens", state.tokens().len()),
+            ("templates", state.templates().len()),
+            ("agents", state.agents().len()),
+            ("sessions", state.sessions().len()),
+            ("commands", state.commands().len()),
+            ("leases", state.leases().len()),
+        ];
+        for (table, count) in counts {
+            assert_eq!(listed(table).len(), count, "{table}");
+        }
+
+        for listed in listed("homes") {
+            let id = HomeId(listed["id"].as_u64().unwrap());
+            assert_eq!(listed["name"], state.home(&id).unwrap().name.as_str());
+            let snapshots = state.saves(&id).map_or(0, |saves| saves.history.snapshots.len());
+            assert_eq!(listed["snapshots"].as_array().unwrap().len(), snapshots);
+        }
+        let waiting = listed("commands").remove(0);
+        let command = state.command(&waiting["commandId"].as_str().unwrap().parse().unwrap());
+        assert_eq!(command.unwrap().custom().unwrap().json, r#"{"a":1}"#);
+        let provider = state.provider(&"company".parse().unwrap()).unwrap();
+        assert_eq!(provider.client_secret.as_ref().unwrap().0, "frozen");
+        assert_eq!(provider.device_client_secret.as_ref().unwrap().0, "frozen");
+        let alice = state.user(&"alice".parse().unwrap()).unwrap();
+        assert!(alice.password_hash.as_ref().unwrap().starts_with("$argon2id$"));
+
+        // One kind from each range of numbers that was kept or shifted.
+        let events: BTreeSet<_> = (state.events().iter())
+            .map(|(_, event)| (event.kind.as_str(), event.record.subject()))
+            .collect();
+        for (kind, subject) in [
+            ("user.deleted", "gone"),
+            ("lease.queued", "jobs/nightly"),
+            ("member.added", "2"),
+            ("provider.applied", "company"),
+        ] {
+            assert!(events.contains(&(kind, subject.to_owned())), "{kind}");
+        }
+    }
 
     /// Otherwise no test would notice that a later version cannot read the records of a table.
     #[test]
     fn every_table_has_a_record_in_a_frozen_backup() {
-        let frozen = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/blackbox/frozen");
         let mut missing: Vec<_> = State::new().empty_tables().collect();
-        for item in fs::read_dir(frozen).unwrap() {
+        for item in fs::read_dir(FROZEN).unwrap() {
             let folder = item.unwrap().path();
             if folder.is_dir() {
-                let key = parse_key(fs::read_to_string(folder.join("recovery-key")).unwrap().trim());
-                let path = folder.join("state.backup");
-                let backup = read(&path, fs::File::open(&path).unwrap(), key.as_ref()).unwrap();
+                let backup = frozen_backup(&folder);
+                assert_eq!(backup.state.check(), Ok(()), "{}", folder.display());
                 missing.retain(|kind| backup.state.empty_tables().any(|empty| empty == *kind));
             }
         }
