@@ -81,11 +81,11 @@ class Bench:
         return self.cluster.api("POST", "tokens", {"user": name})["token"]
 
     def metric(self, name: str) -> float:
-        return float(re.search(rf"\n{name} (\S+)", self.cluster.request("GET", "/metrics").read().decode())[1])
+        return float(re.findall(rf"\n{name} (\S+)", self.cluster.request("GET", "/metrics").read().decode())[0])
 
     def memory(self, field: str) -> list[int]:
         statuses = (Path(f"/proc/{pid}/status").read_text() for pid in self.pids)
-        return [int(re.search(rf"{field}:\s+(\d+)", status)[1]) << 10 for status in statuses]
+        return [int(re.findall(rf"{field}:\s+(\d+)", status)[0]) << 10 for status in statuses]
 
     def report_peak(self, what: str) -> None:
         peak = max(self.memory("VmHWM"))
@@ -133,6 +133,7 @@ class Bench:
             (self.operator, self.sender), ("events?after=oldest", "commands"), range(3 * UNREAD)
         ):
             connection = await overload.Connection.open(self.cluster)
+            assert isinstance(connection.writer.transport, asyncio.Transport)
             connection.writer.transport.pause_reading()
             head = f"GET /api/v1/{path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n\r\n"
             connection.writer.write(head.encode())

@@ -132,7 +132,7 @@ class Salt:
         return self.client.cmd("*", "cmd.run", [self.script], timeout=TIMEOUT)
 
     def send_from_command_line(self) -> str:
-        command = [Path(sys.executable).with_name("salt"), "--config-dir", self.folder / "master"]
+        command: list[str | Path] = [Path(sys.executable).with_name("salt"), "--config-dir", self.folder / "master"]
         command += [f"--timeout={TIMEOUT}", "*", "cmd.run", self.script]
         return subprocess.check_output(command, text=True)
 
@@ -165,9 +165,9 @@ def measure_machines(args: argparse.Namespace, folder: Path, cleanup: contextlib
     script.parent.mkdir()
     script.write_text(f"#!/bin/sh\nprintf {GREETING}\n")
     script.chmod(0o755)
-    system = {"regent": Regent, "salt": Salt}[args.measure](args, folder, cleanup)
+    system: Regent | Salt = (Salt if args.measure == "salt" else Regent)(args, folder, cleanup)
     names = [f"machine-{number}" for number in range(args.machines)]
-    machines = []
+    machines: list[subprocess.Popen[bytes]] = []
     for first in range(0, len(names), BATCH):
         batch = names[first : first + BATCH]
         machines += map(system.start_machine, batch)

@@ -129,7 +129,7 @@ class Nats:
 
         commands = {"name": "COMMANDS", "subjects": ["commands.*"], "retention": "workqueue"}
         results = {"name": "RESULTS", "subjects": ["results.>"], "republish": {"src": "results.>", "dest": "stored.>"}}
-        consumer = {"durable_name": WORKERS, "deliver_subject": WORKERS, "deliver_group": WORKERS}
+        consumer: dict[str, str | int] = {"durable_name": WORKERS, "deliver_subject": WORKERS, "deliver_group": WORKERS}
         consumer |= {"ack_policy": "explicit", "max_ack_pending": 1 if workers == 1 else -1}
         async with await nats.connect(url, error_cb=ignore, reconnect_time_wait=0.2) as client:
             for stream in (commands, results):

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Checks format and lints of Python, TypeScript, JavaScript, CSS, shell scripts and workflows. Installs its tools, and needs no
-# build. Type checks and the checks of Go are in console/check.sh and in the suites `python` and `go`.
+# build. Type checks and the checks of Go are in tests/types.sh and console/check.sh.
 #
 #   tests/lint.sh [--fix]      --fix first applies the format and the safe fixes
 set -euo pipefail
@@ -22,8 +22,13 @@ fi
 ruff format --check
 ruff check
 biome check --error-on-warnings
-shellcheck .ci/* .github/in-debian.sh deploy/image/build.sh deploy/release/{*.sh,deb/p*} deploy/templates/guard-port.sh \
-  tests/{*.sh,suites/{release,run,suite,upgrade/build_next}.sh,support/*.sh}
+# These scripts are older than the check.
+unchecked=(
+  crates/cli/src/commands/ssh/session.sh crates/runtime-kubernetes/src/files.sh crates/runtime/src/open_files.sh
+  crates/runtime-process/tests/process/{probes/layouts,suites/company}.sh tests/suites/{team,vm}/run.sh
+  tests/support/{kubernetes/cluster,systemd/machine}.sh
+)
+git ls-files -z --cached --others --exclude-standard '*.sh' .ci deploy/release/deb/'p*' "${unchecked[@]/#/:!}" | xargs -0 shellcheck
 # The suite `upgrade` needs it, and runs too rarely to notice a conflict.
 git apply --check tests/suites/upgrade/next.patch
 actionlint

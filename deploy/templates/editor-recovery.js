@@ -20,6 +20,16 @@ const MAX_NAMES = 10;
 const RESTORE = 'Restore my text';
 const DISCARD = 'Discard my text';
 
+/**
+ * @typedef {object} Text
+ * @property {string} key URI of the file.
+ * @property {string} text
+ * @property {number} savedAt
+ * @property {number} [mtime] Time of the file after the save.
+ * @property {boolean} [isDirty]
+ */
+
+/** @param {vscode.ExtensionContext} context */
 exports.activate = async (context) => {
   const database = await openDatabase();
   // `saved` has the last text of each file. Lost texts move to `lost`, where later saves of the older file cannot replace them.
@@ -31,9 +41,11 @@ exports.activate = async (context) => {
 
   // Runs one task at a time, so that no save writes the marker before the search has read it.
   let queue = findLostTexts(saved, lost, marker);
+  /** @param {() => Promise<unknown>} task */
   const enqueue = (task) => {
     queue = queue.catch(console.error).then(task);
   };
+  /** @param {vscode.TextDocument} document */
   const onSave = (document) => {
     const text = document.getText();
     if (document.uri.scheme === 'vscode-remote') enqueue(() => remember(saved, marker, document.uri, text));
@@ -54,6 +66,7 @@ exports.activate = async (context) => {
   offer(lost).catch((error) => vscode.window.showErrorMessage(`Cannot restore your text: ${error.message}`));
 };
 
+/** @type {(saved: Table, marker: vscode.Uri, uri: vscode.Uri, text: string) => Promise<void>} */
 async function remember(saved, marker, uri, text) {
   const key = uri.toString();
   if (text.length > MAX_TEXT_LENGTH) return saved.delete(key);
@@ -64,6 +77,7 @@ async function remember(saved, marker, uri, text) {
   await saved.update(key, { mtime: (await stat(uri))?.mtime });
 }
 
+/** @type {(saved: Table, lost: Table, marker: vscode.Uri) => Promise<void>} */
 async function findLostTexts(saved, lost, marker) {
   const hasMarker = await stat(marker);
   const markedAt = hasMarker ? Number(new TextDecoder().decode(await vscode.workspace.fs.readFile(marker))) : 0;
@@ -76,7 +90,10 @@ async function findLostTexts(saved, lost, marker) {
   }
 }
 
-/** Returns true unless the editor shows this text, or a later one that VS Code has restored. */
+/**
+ * Returns true unless the editor shows this text, or a later one that VS Code has restored.
+ * @type {(entry: Text, file: vscode.FileStat | undefined) => Promise<boolean>}
+ */
 async function isMissing(entry, file) {
   if (!file) return true;
   try {
@@ -89,7 +106,10 @@ async function isMissing(entry, file) {
   }
 }
 
-/** Asks what to do with lost texts. Without an answer, it asks again at the next start. */
+/**
+ * Asks what to do with lost texts. Without an answer, it asks again at the next start.
+ * @param {Table} lost
+ */
 async function offer(lost) {
   const entries = await lost.all();
   if (entries.length === 0) return;
@@ -110,6 +130,7 @@ async function offer(lost) {
   }
 }
 
+/** @param {Text} entry */
 async function restore({ key, text, mtime }) {
   const uri = vscode.Uri.parse(key);
   const file = await stat(uri);
@@ -129,7 +150,10 @@ async function restore({ key, text, mtime }) {
   await document.save();
 }
 
-/** Returns nothing for a missing file. Other errors pass, because a broken connection says nothing about the file. */
+/**
+ * Returns nothing for a missing file. Other errors pass, because a broken connection says nothing about the file.
+ * @param {vscode.Uri} uri
+ */
 async function stat(uri) {
   try {
     return await vscode.workspace.fs.stat(uri);
@@ -146,6 +170,7 @@ function openDatabase() {
   return resultOf(request);
 }
 
+/** @type {<T>(request: IDBRequest<T>) => Promise<T>} */
 function resultOf(request) {
   return new Promise((resolve, reject) => {
     request.onsuccess = () => resolve(request.result);
@@ -155,15 +180,21 @@ function resultOf(request) {
 
 /** Object store of IndexedDB, whose entries have a `key`. */
 class Table {
+  /** @param {IDBDatabase} database @param {string} name */
   constructor(database, name) {
     this.open = () => database.transaction(name, 'readwrite').objectStore(name);
   }
 
   all = () => resultOf(this.open().getAll());
+  /** @param {object} entry */
   put = (entry) => resultOf(this.open().put(entry));
+  /** @param {string} key */
   delete = (key) => resultOf(this.open().delete(key));
 
-  /** Changes fields of an entry, if it exists. */
+  /**
+   * Changes fields of an entry, if it exists.
+   * @type {(key: string, fields: Partial<Text>) => Promise<void>}
+   */
   async update(key, fields) {
     const entry = await resultOf(this.open().get(key));
     if (entry) await this.put({ ...entry, ...fields });

@@ -200,10 +200,6 @@ suite_go() {
   use_go
   [ -n "${REGENT_TEST_BINARY-}" ] || build
   export REGENT_TEST_BINARY=${REGENT_TEST_BINARY:-$PWD/target/debug/regent}
-  gofmt -d clients/go tests/suites/electors
-  # Every command has -race, so that the standard library is compiled once.
-  go -C clients/go vet -race ./...
-  go -C clients/go vet -race clock_other.go
   go -C clients/go test -race -count 1 .
 }
 
@@ -215,9 +211,6 @@ suite_python() {
     cd clients/python
     # Sandboxes cannot reach loopback, so the Hub of the tests needs another address. It gets one in a separate network.
     export REGENT_TEST_BINARY REGENT_TEST_ADDRESS=192.0.2.1
-    ruff format --check
-    ruff check
-    mypy
     # shellcheck disable=SC2016 # The inner shell expands the variable.
     unshare --net sh -ec 'ip link set lo up; ip address add "$REGENT_TEST_ADDRESS" dev lo; exec timeout --foreground -s INT 20m pytest -q'
   )

@@ -2,7 +2,7 @@
 # Installs the tools of tests, unless they are there. Debian's packages need root. Tools from conda-forge, pip and npm go to
 # target/tools/NAME, into the folders conda, venv and node_modules.
 #
-#   tests/support/install.sh [NAME...]      NAME is `tiers`, `lints` or a suite [default: tiers]
+#   tests/support/install.sh [NAME...]      NAME is `tiers`, `lints`, `types` or a suite [default: tiers]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 # Sessions of other users run some of the tools.
@@ -22,6 +22,11 @@ install_tools() {
       from_conda actionlint=1.7 shellcheck=0.11
       from_pip ruff==0.17.8 'zizmor==1.34.*'
       from_npm @biomejs/biome@2.6.13
+      ;;
+    types)
+      install_tools go
+      install_tools python
+      from_npm @types/node@26 @types/vscode@1 typescript@7
       ;;
 
     # Suites.
@@ -43,6 +48,7 @@ install_tools() {
     deb_upgrade)
       install_tools workplace
       install_tools release
+      install_tools python
       from_apt logrotate
       ;;
     desktop)
@@ -80,6 +86,7 @@ install_tools() {
     helm)
       install_tools cluster
       install_tools saves
+      install_tools python
       from_apt binutils docker.io prometheus python3-yaml util-linux
       from_conda coredns kubernetes-helm=4
       ;;

@@ -23,6 +23,7 @@ main() {
 # Evicts what may be evicted, and sets `waits_for` unless the update is complete.
 look() {
   waits_for=Kubernetes
+  # shellcheck disable=SC2153 # The Job sets the variable.
   if ! set=$(request "apis/apps/v1/namespaces/$namespace/statefulsets/$NAME"); then
     # Helm leaves this Job behind if the release is uninstalled.
     case $(field code "$set") in 401 | 404) echo "the release is gone" && exit 3 ;; esac
