@@ -1,4 +1,4 @@
-//! Tries every route and frame that the token of an agent can use, and compares the results with `docs/reference/security.md`.
+//! Tries every route and frame that the token of an agent can use, and compares the results with `docs/reference/permissions.md`.
 //!
 //! Regression: any copy of the token could depose the leading replica, and read all of its homes.
 //! `REGENT_UPDATE_GOLDEN=1` writes the table. A route or frame without a case fails the test.
@@ -237,7 +237,7 @@ fn routes_and_frames() -> BTreeSet<String> {
     // `roles` keeps that table equal to the routes.
     let page = std::fs::read_to_string(concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../../docs/reference/security.md"
+        "/../../docs/reference/permissions.md"
     ))
     .unwrap();
     for row in page.lines() {

@@ -1,4 +1,4 @@
-//! Sends every request of the API as every kind of caller, and compares the results with the table in `docs/reference/security.md`.
+//! Sends every request of the API as every kind of caller, and compares the results with the table in `docs/reference/permissions.md`.
 //!
 //! `REGENT_UPDATE_GOLDEN=1` writes the table. A route without a case fails the test.
 
@@ -251,9 +251,9 @@ async fn every_role_gets_what_the_documents_say() {
     compare_with_page(&table);
 }
 
-/// Compares a table with the one in `docs/reference/security.md` that has the same head.
+/// Compares a table with the one in `docs/reference/permissions.md` that has the same head.
 pub(super) fn compare_with_page(table: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/security.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/permissions.md");
     let page = std::fs::read_to_string(&path).unwrap();
     let start = page.find(table.lines().next().unwrap()).unwrap();
     let end = start + page[start..].find("\n\n").unwrap() + 1;
@@ -263,7 +263,7 @@ pub(super) fn compare_with_page(table: &str) {
         for (found, documented) in table.lines().zip(page[start..].lines()) {
             assert_eq!(
                 found, documented,
-                "the API differs from docs/reference/security.md"
+                "the API differs from docs/reference/permissions.md"
             );
         }
         assert_eq!(table, &page[start..end]);
