@@ -84,7 +84,7 @@ pub(crate) struct Args {
     /// Threads of the load generator
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub(crate) threads: u16,
-    /// Folder for temporary data. Must not be in memory [default: target/data]
+    /// Folder for temporary data. Must not be in memory [default: benches/load/target/data]
     #[arg(long, value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
     /// Folder with a limited disk for each member, from benches/cloud.py. Also adds a round trip of 1 ms between members
@@ -93,7 +93,7 @@ pub(crate) struct Args {
     /// Writes per second of each of those disks
     #[arg(long, value_name = "N", requires = "disks")]
     pub(crate) disk_limit: Option<u32>,
-    /// Folder for bench.json and bench.md [default: target/report]
+    /// Folder for bench.json and bench.md [default: benches/load/target/report]
     #[arg(long, value_name = "DIR")]
     pub(crate) out: Option<PathBuf>,
     /// Run every workload once and very briefly, to check that it works

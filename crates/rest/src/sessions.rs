@@ -532,7 +532,7 @@ pub(super) async fn open(
     let Some((url, expires_at)) = entry_link(&request.api, &request.caller, &session, port) else {
         return Err(ApiError::new(
             Code::WrongState,
-            "this node has no domain for sessions; start it with --session-domain",
+            "this node has no domain for sessions; set one with `regent cluster browser-access set`, or --session-domain",
         ));
     };
     let link = api::SessionLink {

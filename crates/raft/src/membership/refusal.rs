@@ -31,7 +31,7 @@ pub(crate) enum Refusal {
     /// The peer uses a new data folder under the id of an existing member.
     #[error(
         "the data of node {node} is gone: cluster {cluster} expects data folder {known}, but the node uses {given}. A \
-         node that lost its votes must not return under its old id. Restore the folder, or start this machine \
+         node that lost its votes must not return under its old id. Mount the folder again, or start this machine \
          with an empty folder under a node id that was never used, and add it to the cluster"
     )]
     DataLost {
