@@ -81,8 +81,8 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_name = "FILE")]
     recovery_key_file: Option<PathBuf>,
     /// Data directory for the new node. Must be empty or missing.
-    #[arg(long, value_name = "DIR")]
-    data: PathBuf,
+    #[arg(long, value_name = "DIR", required_unless_present = "dry_run")]
+    data: Option<PathBuf>,
     #[command(flatten)]
     new: NewClusterArgs,
     /// Verify the backup and show its content, without creating a cluster.
@@ -116,7 +116,8 @@ pub(crate) async fn restore(args: RestoreArgs, format: Format) -> anyhow::Result
             ))
         });
     }
-    let (founder, mut terms) = args.new.parse(args.data)?;
+    let data = args.data.expect("clap requires --data without --dry-run");
+    let (founder, mut terms) = args.new.parse(data)?;
     terms.recovery_key = key;
     terms.is_backup = true;
     let new_token = terms.admin_token.is_none().then(|| secrets::random("regent_"));

@@ -34,6 +34,12 @@ fn node_leaves_the_folder_and_names_the_restore() {
     let [before, after] = refuse("data");
     assert!(before == after, "the folder with a snapshot has changed");
 
+    let advice = text(&machine.output("cluster recover --data data --dry-run").stderr);
+    assert!(
+        advice.contains("wrote data:") && !advice.contains("repair"),
+        "{advice}"
+    );
+
     // Without a snapshot, only the log shows the format. sled writes an index when it opens that.
     let [before, after] = refuse("node");
     for (path, content) in before {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use regent_server::recovery::{
-    self, OfflineError, Position, RecoveryCandidate, RecoveryCandidates, SnapshotError,
+    self, LogError, OfflineError, Position, RecoveryCandidate, RecoveryCandidates, SnapshotError,
 };
 use regent_types::{NodeId, Revision};
 use serde::Serialize;
@@ -101,6 +101,13 @@ pub(crate) async fn run(args: RecoverArgs, format: Format) -> anyhow::Result<()>
 
 /// Adds what to do if the data of a node cannot be used.
 fn with_recovery_hint(error: OfflineError, data: &Path) -> anyhow::Error {
+    // This error names the temporary copy of the log.
+    if let OfflineError::Log(LogError::Format { what, advice, .. }) = error {
+        return anyhow::anyhow!(
+            "another version of Regent wrote {}: {what}; {advice}",
+            data.display()
+        );
+    }
     // The data of a later version needs no repair.
     let needs_no_hint = match &error {
         OfflineError::NoData(_)
