@@ -41,7 +41,7 @@ exports.activate = async (context) => {
 
   // Runs one task at a time, so that no save writes the marker before the search has read it.
   let queue = findLostTexts(saved, lost, marker);
-  /** @param {() => Promise<unknown>} task */
+  /** @param {() => Promise<void>} task */
   const enqueue = (task) => {
     queue = queue.catch(console.error).then(task);
   };
