@@ -68,25 +68,33 @@ records_contain_no_secret() {
 
 # Starts from the former version. A disruption budget holds the last node back.
 upgrade_keeps_writes_and_secrets() {
-  local before holder token
+  local before holder token work
   before=$(secrets)
   limit=$((4 * patience)) regent lease hold job --ttl 60s -- sh -c 'until [ -e upgraded ]; do sleep 1; done' &
   holder=$!
   token=$(eventually regent lease get job -o json | jq -e .token)
+  # shellcheck disable=SC2016 # The inner shell expands the arguments.
+  unshare --mount bash -c 'mount --bind "$0" /etc/hosts && exec "$@"' "$hosts" \
+    "$root/target/tools/python/venv/bin/python" -B "$root/tests/suites/upgrade/former_work.py" "$PWD" shell &
+  work=$!
+  eventually test -e ready
 
   kubectl create poddisruptionbudget hold --selector "statefulset.kubernetes.io/pod-name=$name-0" --min-available 1
   under_load roll_out new old new new
   eventually refuses 'an older version or are down: node 1' use_new_level
   under_load roll_out old old old old
   kubectl delete poddisruptionbudget hold
+  touch hold
+  eventually test -e holding
   under_load roll_out new new new new
+  eventually use_new_level > /dev/null
   equal "$(secrets)" "$before"
-  session_survived
   equal "$(eventually regent lease get job -o json | jq .token)" "$token"
   touch upgraded
   wait "$holder"
+  wait "$work"
+  eventually session_survived
 
-  eventually use_new_level > /dev/null
   regent secret set key <<< hunter2 > /dev/null
   regent session create shell --name keyed --secret KEY=key --wait > /dev/null
   # shellcheck disable=SC2016 # The session expands the variable.
@@ -248,7 +256,7 @@ backups_reach_another_volume() {
   local files
   files=$(eventually compgen -G 'backups/*.backup')
   (umask 077; regent cluster recovery-key > recovery.key)
-  regent cluster restore "$(head -n 1 <<< "$files")" --data unused --dry-run --recovery-key-file recovery.key
+  regent cluster restore "$(head -n 1 <<< "$files")" --dry-run --recovery-key-file recovery.key
 }
 
 second_release_uses_existing_secrets() {

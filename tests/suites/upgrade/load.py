@@ -86,8 +86,9 @@ class Load:
             assert not codes & {"node_diverged", "states_differ", "node_panicked"}, codes
 
     def assert_agents_are_online(self):
-        agents = self.read(self.admin, "agents")[0]["agents"]
-        assert [agent["status"] for agent in agents] == ["online"] * len(self.machines), agents
+        for machine in self.machines:
+            agent = self.read(self.admin, f"agents/{machine.name}")[0]
+            assert agent["status"] == "online", agent
 
     def assert_tables_are_equal(self):
         """Compares what each node has in its own memory, at one revision."""

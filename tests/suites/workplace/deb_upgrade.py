@@ -2,11 +2,12 @@
 
 Usage, as root: REGENT_TEST_FORMER_PACKAGES=FOLDER REGENT_TEST_PACKAGES=FOLDER deb_upgrade.py REGENT
 
-A user has a live kernel and unsaved text in Chromium. An exclusive session, the holder of a lease and three writers run beside her.
-Her laptop has the new program from the start.
+A user has a live kernel and unsaved text in Chromium. An exclusive session, the holder of a lease, three writers and
+upgrade/former_work.py run beside her. Her laptop has the new program from the start.
 """
 
 import os
+import subprocess
 import sys
 from contextlib import closing
 from functools import partial
@@ -15,7 +16,7 @@ from pathlib import Path
 sys.path += [str(Path(__file__).resolve().parents[1] / folder) for folder in ("upgrade", "../support")]
 
 from load import Load
-from machines import cases, eventually, shell
+from machines import PROJECT, TIMEOUT, cases, eventually, shell
 from machines.cluster import assert_healthy, init_and_join, wait_for
 from run import SESSION, Browser, Day, name_server, set_up, share_programs
 
@@ -40,8 +41,9 @@ def nothing_restarts_or_is_lost(network):
         day = Day(nodes, laptop, browser)
         day.morning()
         start = start_of_session(laptop)
-        with closing(Load(nodes)) as load:
-            upgrade(day, load)
+        with closing(Load(nodes)) as load, closing(FormerWork(load)) as work:
+            upgrade(day, load, work)
+            work.finish()
             load.assert_nothing_was_interrupted()
         assert start_of_session(laptop) == start
 
@@ -54,7 +56,40 @@ def nothing_restarts_or_is_lost(network):
     eventually(assert_healthy, *nodes)
 
 
-def upgrade(day, load):
+class FormerWork:
+    def __init__(self, load):
+        network = load.admin.network
+        self.folder = network.folder / "former-work"
+        self.folder.mkdir()
+        variables = {
+            "REGENT_URL": ",".join(machine.url for machine in load.machines),
+            "REGENT_TOKEN": load.token,
+            "REGENT_CA_FILE": network.shared / "ca.pem",
+        }
+        python = PROJECT / "target/tools/python/venv/bin/python"
+        program = PROJECT / "tests/suites/upgrade/former_work.py"
+        self.process = subprocess.Popen([python, "-B", program, self.folder, "sleep"], env=variables)
+        eventually(self.has_created, "ready")
+
+    def has_created(self, name):
+        if self.process.poll() is not None:
+            raise RuntimeError("the work of the former client has failed")
+        assert (self.folder / name).exists()
+
+    def hold(self):
+        (self.folder / "hold").touch()
+        eventually(self.has_created, "holding")
+
+    def finish(self):
+        (self.folder / "upgraded").touch()
+        assert self.process.wait(TIMEOUT) == 0
+
+    def close(self):
+        self.process.kill()
+        self.process.wait()
+
+
+def upgrade(day, load, work):
     laptop = day.laptop
     status = day.nodes[0].json("regent cluster status")
     leader = next(member["http"] for member in status["members"] if member["id"] == status["leader"])
@@ -78,6 +113,7 @@ def upgrade(day, load):
     laptop.run("regent home snapshot workspace mixed")
     step("backwards", second, "old")
     step("forwards", second, "new")
+    work.hold()
     step("last", last, "new")
 
     # The request waits for the feature level.
