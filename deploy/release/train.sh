@@ -70,7 +70,7 @@ run_sessions() {
   done > /dev/null
   "$regent" session create demo --name web --wait > /dev/null
   "$regent" session port-forward web --address "$host" 9000:8080 &> /dev/null &
-  curl --no-progress-meter --fail --retry 30 --retry-all-errors --retry-delay 1 "http://$host:9000/#[1-500]" > /dev/null
+  curl --no-progress-meter --fail --retry 30 --retry-all-errors --retry-delay 1 "$host:9000/#[1-500]" > /dev/null
   "$regent" cluster backup backup > /dev/null
 }
 
