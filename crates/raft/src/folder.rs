@@ -50,7 +50,7 @@ pub enum FolderError {
     },
 }
 
-/// Returns what an operator can do with a log or snapshot whose format version this program does not start with.
+/// Returns the advice for a log or snapshot in an unsupported format version.
 pub(crate) fn advice_for_format(version: u16) -> &'static str {
     if version == 1 {
         return "keep the folder, take a backup with the version that wrote it, and pass that to `regent init --restore` or \

@@ -4,7 +4,7 @@
 //! encoded as at level 1, which never changes. The others implement [`Former`]: in `cluster`, `commands`, `sessions` and `homes`.
 //! Rust evaluates the fields of a struct expression from top to bottom, so **the order of those lines is the format**.
 //!
-//! The result is a state at level 1. It lacks only the idempotency keys, whose requests went to another cluster.
+//! The result is a state at level 1. Idempotency keys are dropped, because the restored cluster is a new one.
 
 mod cluster;
 mod commands;

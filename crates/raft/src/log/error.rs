@@ -28,7 +28,7 @@ pub enum LogError {
         place: String,
         /// The record and its format version.
         what: String,
-        /// What the operator can do.
+        /// Next step for the operator.
         advice: &'static str,
     },
     /// The data folder cannot be used.

@@ -297,7 +297,7 @@ impl Former for Capabilities {
     fn read(input: &mut Input<'_>) -> Result<Self, CodecError> {
         let value = Self {
             isolation: input.same()?,
-            // An agent that has not said what it runs says so when it connects.
+            // A missing list becomes empty. The agent reports its own when it registers again.
             runs: input.same::<Option<_>>()?.unwrap_or_default(),
             host_timeout: input.same()?,
             shared_storage: input.same()?,
