@@ -3,6 +3,7 @@
 A job is a method, and an interface without it does not offer the job. Jobs that read return a result or a count to check.
 """
 
+import functools
 import http.client
 import json
 import os
@@ -83,7 +84,10 @@ class Rest:
         self.call("GET", f"homes/{home}?{WAIT}")
 
     def backup(self, file: str) -> None:
-        Path(file).write_bytes(self.send("GET", "cluster/backup").read())
+        with open(file, "wb") as output:
+            shutil.copyfileobj(self.send("GET", "cluster/backup"), output, CHUNK_BYTES)
+            output.flush()
+            os.fsync(output)
 
     def list_commands(self, agent: str) -> int:
         return len(self.rows(f"commands?agent={agent}&", "commands"))
@@ -93,8 +97,11 @@ class CommandLine:
     def __init__(self, regent: str, variables: dict[str, str]) -> None:
         self.regent = regent
         self.variables = variables
+        # Number of commands so far.
+        self.starts = 0
 
     def run(self, *arguments: str, stdin: bytes = b"") -> bytes:
+        self.starts += 1
         done = subprocess.run([self.regent, *arguments], env=self.variables, input=stdin, capture_output=True)
         assert done.returncode == 0, done.stderr
         return done.stdout
@@ -110,6 +117,10 @@ class CommandLine:
         self.run("apply", "-f", folder)
 
     def lease(self, name: str) -> None:
+        grant = json.loads(self.run("lease", "acquire", name, "--holder", "bench", "--output", "json"))
+        self.run("lease", "release", name, "--token", str(grant["token"]))
+
+    def hold(self, name: str) -> None:
         self.run("lease", "hold", name, "--", "true")
 
     def start(self, name: str) -> None:
@@ -145,6 +156,8 @@ class Python:
 
     def __init__(self, client: Client) -> None:
         self.client = client
+        # A program keeps the object of its session.
+        self.session = functools.cache(client.sessions.get)
 
     def command(self, agent: str, action: str, payload: object) -> object:
         return self.client.commands.send(agent, action, payload)
@@ -170,16 +183,16 @@ class Python:
         session.wait("terminated")
 
     def execute(self, session: str) -> int:
-        return len(self.client.sessions.get(session).exec(["echo", "hello"]).stdout)
+        return len(self.session(session).exec(["echo", "hello"]).stdout)
 
     def logs(self, session: str) -> int:
-        return len(self.client.sessions.get(session).logs())
+        return len(self.session(session).logs())
 
     def upload(self, session: str, local: str, path: str) -> None:
-        self.client.sessions.get(session).upload(local, path)
+        self.session(session).upload(local, path)
 
     def download(self, session: str, path: str, local: str) -> None:
-        self.client.sessions.get(session).download(path, local)
+        self.session(session).download(path, local)
 
     def snapshot(self, home: str, name: str) -> None:
         self.client.homes.snapshot(home, name)
@@ -190,6 +203,8 @@ class Python:
 
 class Rust:
     """Passes each job to the running program of `rust-client`."""
+
+    hold = None
 
     def __init__(self, program: subprocess.Popen[str]) -> None:
         self.program = program

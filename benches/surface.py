@@ -3,7 +3,7 @@
     just bench-surface [--rounds N] [--scale FACTOR] [--only WORD]
 
 The interfaces take turns on one cluster of three nodes, and each result is checked. Times are medians, after one round that
-warms up. Those of the command line exclude the start of its process, which is the time of `regent --version`.
+warms up. Those of the command line exclude the start of each command, which is the time of `regent version`.
 """
 
 import argparse
@@ -143,8 +143,8 @@ def apply(bench: Bench, count: int) -> Callable[[], Call]:
     return prepare
 
 
-def lease(bench: Bench) -> Callable[[], Call]:
-    return lambda: Call("lease", ("bench",), lambda _: bench.dev.request("GET", "/api/v1/leases/bench").status == 404)
+def lease(bench: Bench, job: str) -> Callable[[], Call]:
+    return lambda: Call(job, ("bench",), lambda _: bench.dev.request("GET", "/api/v1/leases/bench").status == 404)
 
 
 def start(bench: Bench) -> Callable[[], Call]:
@@ -222,8 +222,8 @@ def backup(bench: Bench) -> Callable[[], Call]:
     return lambda: Call("backup", (str(file := bench.folder / next(bench.names)),), lambda _: file.stat().st_size > 0)
 
 
-def rows(scale: float) -> Iterator[tuple[str, Callable[..., Callable[[], Call]], tuple[int, ...]]]:
-    """Yields the name, the set-up and the sizes of each row."""
+def rows(scale: float) -> Iterator[tuple[str, Callable[..., Callable[[], Call]], tuple[object, ...]]]:
+    """Yields the name, the set-up and the arguments of each row."""
 
     def sizes(small: int, large: int) -> tuple[int, int]:
         return small, round(large * scale)
@@ -235,7 +235,8 @@ def rows(scale: float) -> Iterator[tuple[str, Callable[..., Callable[[], Call]],
     yield "`agent serve`, an action of 700 ms", slow_command, ()
     for count in sizes(1, 100):
         yield f"apply {counted(count, 'template')}", apply, (count,)
-    yield "acquire and release a lease", lease, ()
+    yield "acquire and release a lease", lease, ("lease",)
+    yield "`lease hold` with a program", lease, ("hold",)
     yield "start a session", start, ()
     yield "delete a session", delete, ()
     yield "execute a program", execute, ()
@@ -266,16 +267,19 @@ def milliseconds(function: Callable[..., object], *arguments: object) -> tuple[f
 def measure(bench: Bench, interfaces: list[Any], prepare: Callable[[], Call], rounds: int) -> list[float | None]:
     """Returns the median of each interface, or `None` if it lacks the job."""
     times: list[list[float]] = [[] for _ in interfaces]
-    starts = []
+    start_times = []
+    commands = 0
     for _ in range(rounds + 1):
-        starts.append(milliseconds(bench.cli.run, "--version")[0])
+        start_times.append(milliseconds(bench.cli.run, "version")[0])
         for interface, own in zip(interfaces, times, strict=True):
             call = prepare()
             if job := getattr(interface, call.method, None):
+                before = bench.cli.starts
                 elapsed, result = milliseconds(job, *call.arguments)
+                commands = max(commands, bench.cli.starts - before)
                 assert call.check(result), f"{type(interface).__name__} has a wrong result for {call.method}"
                 own.append(elapsed)
-    start_up = [statistics.median(starts) if interface is bench.cli else 0 for interface in interfaces]
+    start_up = [commands * statistics.median(start_times) if interface is bench.cli else 0 for interface in interfaces]
     return [statistics.median(own[1:]) - less if own else None for own, less in zip(times, start_up, strict=True)]
 
 
@@ -293,10 +297,10 @@ def main() -> None:
         rust = bench.start(args.rust_client, env=bench.variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         python = Python(cleanup.enter_context(Client(bench.url, bench.token)))
         print("| ms | REST | command line | Python | Rust | slowest / fastest |\n| --- |" + " ---: |" * 5)
-        for name, set_up, sizes in rows(args.scale):
+        for name, set_up, arguments in rows(args.scale):
             if args.only not in name:
                 continue
-            prepare = set_up(bench, *sizes)
+            prepare = set_up(bench, *arguments)
             # A new connection, because a node closes an idle one.
             interfaces = [Rest(bench.url, bench.token), bench.cli, python, Rust(rust)]
             medians = measure(bench, interfaces, prepare, args.rounds)

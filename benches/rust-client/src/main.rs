@@ -123,8 +123,12 @@ async fn run(client: &Client, job: Job) -> anyhow::Result<Value> {
                 .await?;
         }
         Job::Backup([file]) => {
-            let backup = client.backup(None).await?;
-            std::fs::write(file, backup.map_ok(Vec::from).try_concat().await?)?;
+            let mut backup = client.backup(None).await?;
+            let mut file = std::fs::File::create(file)?;
+            while let Some(chunk) = backup.try_next().await? {
+                file.write_all(&chunk)?;
+            }
+            file.sync_all()?;
         }
         Job::ListCommands([agent]) => {
             let filter = CommandFilter {

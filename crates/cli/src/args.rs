@@ -35,8 +35,10 @@ pub fn tree() -> clap::Command {
 }
 
 /// Parses the command line of this process.
-pub(crate) fn parse(tree: clap::Command) -> Result<(ArgMatches, GlobalOptions), clap::Error> {
-    let matches = without_empty_variables(help::with_groups(hide_ignored(tree))).try_get_matches()?;
+pub(crate) fn parse(tree: fn() -> clap::Command) -> Result<(ArgMatches, GlobalOptions), clap::Error> {
+    let parse = |tree: clap::Command| without_empty_variables(tree).try_get_matches();
+    // Only help texts and errors need the longer preparation, which would delay the start of each command.
+    let matches = parse(tree()).or_else(|_| parse(help::with_groups(hide_ignored(tree()))))?;
     let mut global = GlobalOptions::from_arg_matches(&matches)?;
     // A shell evaluates their output, and would run the texts of a document as commands.
     let is_for_shell = matches!(

@@ -63,7 +63,7 @@ pub fn main(
     run_added: fn(&ArgMatches, &GlobalOptions) -> Option<anyhow::Result<ExitCode>>,
 ) -> ExitCode {
     regent_tls::install_provider();
-    match args::parse(tree()) {
+    match args::parse(tree) {
         Ok((matches, global)) => run_added(&matches, &global)
             .unwrap_or_else(|| run(&matches, &global, tree))
             .unwrap_or_else(|error| {

@@ -8,10 +8,10 @@ use std::fmt::Write as _;
 use std::io::{self, Write as _};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use comfy_table::{ContentArrangement, Table, presets};
 use futures::{Stream, StreamExt as _};
 use regent_types::Time;
 use serde::Serialize;
+use tabwriter::TabWriter;
 
 use crate::os;
 
@@ -200,30 +200,24 @@ pub fn records<R: Serialize>(
     match format {
         Format::Json | Format::Yaml => document(format, &records),
         Format::Name => Ok(records.iter().try_for_each(|record| line(&row(record)[0]))?),
-        Format::Table => Ok(text(&table(columns, records.iter().map(row)))?),
+        Format::Table => Ok(bytes(&table(columns, records.iter().map(row))?)?),
     }
 }
 
-fn table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
-    let mut table = Table::new();
-    table
-        .load_style(presets::NOTHING)
-        .set_content_arrangement(ContentArrangement::Disabled);
-    table.set_header(columns.to_vec());
+fn table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> io::Result<Vec<u8>> {
+    let mut text = Vec::new();
+    let mut table = TabWriter::new(&mut text).minwidth(0);
+    writeln!(table, "{}", columns.join("\t"))?;
     for row in rows {
         // A gap would shift the later columns for `awk` and `cut`.
-        table.add_row(
-            row.iter()
-                .map(|cell| printable(if cell.is_empty() { "-" } else { cell })),
-        );
+        let cells: Vec<_> = row
+            .iter()
+            .map(|cell| printable(if cell.is_empty() { "-" } else { cell }))
+            .collect();
+        writeln!(table, "{}", cells.join("\t").trim_end())?;
     }
-    // Remove the padding that comfy-table adds at both ends of a line.
-    let mut lines = String::new();
-    for line in table.to_string().lines() {
-        lines.push_str(line.strip_prefix(' ').unwrap_or(line).trim_end());
-        lines.push('\n');
-    }
-    lines
+    table.flush()?;
+    Ok(text)
 }
 
 /// Prints one record as a table with a single row, or as an object.
@@ -375,12 +369,22 @@ mod tests {
         assert_eq!(serde_saphyr::from_str::<[String; 1]>(&yaml).unwrap(), [text]);
     }
 
+    #[test]
+    fn columns_are_aligned_by_their_width_on_the_screen() {
+        let rows = [["日本語", "", "a\tb "], ["x", "long", ""]].map(|row| row.map(str::to_owned).to_vec());
+        let table = table(&["NAME", "A", "B"], rows.into_iter()).unwrap();
+        assert_eq!(
+            String::from_utf8(table).unwrap(),
+            "NAME    A     B\n日本語  -     a b\nx       long  -\n"
+        );
+    }
+
     /// Text from users could change the screen or add rows to a table.
     #[test]
     fn control_characters_are_escaped() {
         let text = "a\x1b[2J\u{9b}1m\nb";
-        let table = table(&["REASON"], std::iter::once(vec![text.to_owned()]));
-        assert_eq!(table, "REASON\na\\u{1b}[2J\\u{9b}1m b\n");
+        let table = table(&["REASON"], std::iter::once(vec![text.to_owned()])).unwrap();
+        assert_eq!(table, b"REASON\na\\u{1b}[2J\\u{9b}1m b\n");
         let yaml = yaml_text(&[text]).unwrap();
         assert!(!yaml.contains(['\x1b', '\u{9b}']), "{yaml}");
         assert_eq!(serde_saphyr::from_str::<[String; 1]>(&yaml).unwrap(), [text]);

@@ -4,8 +4,8 @@ use std::future::Future;
 
 use crate::Error;
 
-/// Number of records per request of [`fetch_all`].
-const PAGE_SIZE: u32 = 500;
+/// Number of records per request of [`fetch_all`]: the most that a node returns.
+const PAGE_SIZE: u32 = 1000;
 
 /// Limits [`fetch_all`]. No cluster has this many pages, so a longer list means that the server repeats a cursor.
 const MAX_PAGES: usize = 10_000;

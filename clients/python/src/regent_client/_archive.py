@@ -73,7 +73,7 @@ class Reader:
         while len(self._buffer) < count:
             if not await self._receive():
                 raise StreamError("the archive is incomplete")
-        taken = bytes(self._buffer[:count])
+        taken = bytes(memoryview(self._buffer)[:count])
         del self._buffer[:count]
         return taken
 
@@ -122,23 +122,24 @@ async def extract(archive: Reader, target: Path, max_files: int) -> None:
         raise FileExistsError(f"{target} exists and is no regular file: name the file or folder to create")
     staging = tempfile.mkdtemp(prefix=".regent-", dir=target.parent)
     try:
-        await _extract_into(archive, Path(staging, "new"), max_files)
+        await _extract_into(archive, os.path.join(staging, "new"), max_files)
         Path(staging, "new").replace(target)
     finally:
         await asyncio.to_thread(shutil.rmtree, staging)
 
 
-async def _extract_into(archive: Reader, root: Path, max_files: int) -> None:
+async def _extract_into(archive: Reader, root: str, max_files: int) -> None:
     top: list[str] | None = None
     links: list[tuple[Path, str]] = []
     folders: list[tuple[Path, int]] = []
 
-    def locate(name: str) -> Path:
+    # Returns no `Path`, whose creation would take a tenth of the time for a small file.
+    def locate(name: str) -> str:
         parts = [part for part in name.split("/") if part not in ("", ".")]
         is_odd = name.startswith("/") or ".." in parts or "\0" in name or (os.name == "nt" and set(name) & set("\\:"))
         if is_odd or len(parts) > MAX_DEPTH or parts[: len(top or ())] != top:
             raise UnsafeArchive(f"the archive has the invalid path {name!r}")
-        return root.joinpath(*parts[len(top or ()) :])
+        return os.sep.join([root, *parts[len(top or ()) :]])
 
     try:
         count = 0
@@ -151,33 +152,33 @@ async def _extract_into(archive: Reader, root: Path, max_files: int) -> None:
             path = locate(entry.name)
             # Links are created last and nothing is overwritten, so no path leads through a link.
             if entry.isdir():
-                path.mkdir()
-                folders.append((path, entry.mode))
+                os.mkdir(path)
+                folders.append((Path(path), entry.mode))
             elif entry.isreg():
                 await _store(archive, entry, path)
             elif entry.islnk():
                 os.link(locate(entry.linkname), path)
-            elif entry.issym() and _stays_inside(entry.linkname, len(path.relative_to(root).parts) - 1):
-                links.append((path, entry.linkname))
+            elif entry.issym() and _stays_inside(entry.linkname, len(Path(path).relative_to(root).parts) - 1):
+                links.append((Path(path), entry.linkname))
             elif path == root:
                 raise UnsafeArchive(f"{entry.name!r} is a link or a special file: name a regular file or a folder")
             else:
                 log.warning("skipped %r: a special file, or a link that leads out of the folder", entry.name)
         if top is None:
             raise UnsafeArchive("the archive is empty")
-        if not all(path.parent.is_dir() for path, _ in links):
+        if not all(link.parent.is_dir() for link, _ in links):
             raise UnsafeArchive("the archive has a link outside its folders")
-        for path, destination in links:
-            path.symlink_to(destination)
-        for path, mode in folders:
-            path.chmod(path.stat().st_mode & (mode & 0o755 | 0o700))
+        for link, destination in links:
+            link.symlink_to(destination)
+        for folder, mode in folders:
+            folder.chmod(folder.stat().st_mode & (mode & 0o755 | 0o700))
     except OSError as error:
         if error.errno not in (errno.EEXIST, errno.ENOENT, errno.ENOTDIR, errno.ENAMETOOLONG, errno.EPERM):
             raise  # a local cause, such as a full disk
         raise UnsafeArchive(f"cannot create an entry of the archive: {error}") from error
 
 
-async def _store(archive: Reader, entry: tarfile.TarInfo, path: Path) -> None:
+async def _store(archive: Reader, entry: tarfile.TarInfo, path: str) -> None:
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, entry.mode & 0o755 | 0o600), "wb") as file:
         async for chunk in archive.content(entry):
             if entry.size < MIN_THREAD_BYTES:

@@ -1,7 +1,7 @@
-//! `regent cluster backup`: downloads to a temporary file, and verifies that before the backup gets its name.
+//! `regent cluster backup`: writes a temporary file, and verifies its bytes on the way. Only then does the backup get its name.
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use futures::StreamExt as _;
 use regent_client::{Client, Consistency};
 use regent_server::recovery::encryption::{self, ReadError};
-use regent_server::recovery::{RecoveryKey, SnapshotError};
+use regent_server::recovery::{RecoveryKey, SnapshotError, Summary};
 use serde::Serialize;
 
 use super::{ContentRecord, describe, parent, print};
@@ -50,7 +50,7 @@ pub(crate) async fn run(client: &Client, args: BackupArgs, format: Format) -> an
         client.clone()
     };
     if let Some(mut stream) = open_stream(output)? {
-        let size = download(&client, None, &mut stream, output).await?;
+        let size = download(&client, None, &mut [&mut stream], output).await?;
         output::note(&format!(
             "wrote {size} bytes; verify them with `regent cluster restore --dry-run`"
         ));
@@ -72,14 +72,16 @@ pub(crate) async fn run(client: &Client, args: BackupArgs, format: Format) -> an
     let write_failed = || format!("cannot write {}", output.display());
     // A key for this one download verifies the file, so the recovery key need not be on this machine.
     let key = encryption::new_key();
-    let size = download(&client, Some(&key), &mut temporary, output).await?;
+    let (received, mut copy) = io::pipe()?;
+    let verified = tokio::task::spawn_blocking({
+        let path = temporary.path().to_owned();
+        let key = key.clone();
+        move || verify(&path, received, &key)
+    });
+    let size = download(&client, Some(&key), &mut [&mut temporary, &mut copy], output).await?;
+    drop(copy);
     temporary.as_file().sync_all().with_context(write_failed)?;
-    let info = match encryption::read(temporary.path(), temporary.reopen()?, Some(&key)) {
-        Ok(backup) => Some(backup.state.summary()),
-        // Its checksums are right. A scheduled backup must not fail because the cluster was upgraded first.
-        Err(ReadError::Content(SnapshotError::Level(_))) => None,
-        Err(error) => return Err(error).context("the downloaded backup is incomplete; no file was created"),
-    };
+    let info = verified.await??;
     temporary
         .persist_noclobber(output)
         .map_err(|error| error.error)
@@ -98,11 +100,11 @@ pub(crate) async fn run(client: &Client, args: BackupArgs, format: Format) -> an
     })
 }
 
-/// Writes a backup to `file` while it is downloaded. Returns its size.
+/// Writes a backup to each of `files` while it is downloaded. Returns its size.
 async fn download(
     client: &Client,
     key: Option<&RecoveryKey>,
-    file: &mut impl Write,
+    files: &mut [&mut dyn Write],
     path: &Path,
 ) -> anyhow::Result<usize> {
     let write_failed = || format!("cannot write {}", path.display());
@@ -115,11 +117,28 @@ async fn download(
         })?;
         let Some(chunk) = next else { break };
         let chunk = chunk.context("the download was interrupted; the backup is incomplete")?;
-        file.write_all(&chunk).with_context(write_failed)?;
+        for file in &mut *files {
+            file.write_all(&chunk).with_context(write_failed)?;
+        }
         size += chunk.len();
     }
-    file.flush().with_context(write_failed)?;
+    for file in files {
+        file.flush().with_context(write_failed)?;
+    }
     Ok(size)
+}
+
+/// Reads a backup as a restore would. Returns `None` if it is intact, but too new for this program.
+fn verify(path: &Path, mut input: impl Read, key: &RecoveryKey) -> anyhow::Result<Option<Summary>> {
+    let backup = encryption::read(path, &mut input, Some(key));
+    // The download must be able to write the rest.
+    io::copy(&mut input, &mut io::sink())?;
+    match backup {
+        Ok(backup) => Ok(Some(backup.state.summary())),
+        // Its checksums are right. A scheduled backup must not fail because the cluster was upgraded first.
+        Err(ReadError::Content(SnapshotError::Level(_))) => Ok(None),
+        Err(error) => Err(error).context("the downloaded backup is incomplete; no file was created"),
+    }
 }
 
 /// Opens standard output, a pipe or a device. Returns `None` for a path to a regular file.

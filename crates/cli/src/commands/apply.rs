@@ -29,6 +29,7 @@ mod user;
 
 use std::path::PathBuf;
 
+use futures::StreamExt as _;
 use regent_client::Client;
 use serde::Serialize;
 
@@ -37,6 +38,9 @@ use self::findings::Findings;
 use self::plan::{Action, Change, Plan};
 use self::resource::{Entry, Id, Kind, Resource};
 use crate::output::{self, Format};
+
+/// Number of templates that are compared at once. Each takes two requests.
+const CONCURRENT_TEMPLATES: usize = 8;
 
 const HELP: &str = "\
 Kinds: User, DefaultQuota, Agent, LeasePrefix, Provider and Template. Nothing is deleted. A provider
@@ -135,6 +139,7 @@ async fn compare<'a>(
     let mut cluster = Cluster::read(client, needs).await?;
 
     let mut steps = Vec::new();
+    let mut templates = Vec::new();
     for Entry { id, place, resource } in entries {
         let source = format!("{place}: {id}");
         let planned = match resource {
@@ -143,10 +148,28 @@ async fn compare<'a>(
             Resource::User(manifest) => user::plan(manifest, client, &mut cluster),
             Resource::Agent(manifest) => agent::plan(*manifest, client, &mut cluster, findings),
             Resource::LeasePrefix(prefix) => prefix.plan(client, &cluster),
-            Resource::Template(manifest) => manifest.plan(client, &cluster, findings).await,
+            Resource::Template(manifest) => {
+                templates.push((id, source, manifest));
+                continue;
+            }
         };
         match planned {
             Ok(plan) => steps.push(Step { id, source, plan }),
+            Err(error) => findings.fail_or_abort(&source, error)?,
+        }
+    }
+    // Templates are the last kind, and none depends on another.
+    let mut templates = futures::stream::iter(templates)
+        .map(async |(id, source, manifest)| (id, source, manifest.plan(client, &cluster).await))
+        .buffered(CONCURRENT_TEMPLATES);
+    while let Some((id, source, planned)) = templates.next().await {
+        match planned {
+            Ok((plan, warnings)) => {
+                for warning in warnings {
+                    findings.warn(warning, &id.name);
+                }
+                steps.push(Step { id, source, plan });
+            }
             Err(error) => findings.fail_or_abort(&source, error)?,
         }
     }

@@ -357,13 +357,19 @@ fn write_file(content: &mut impl Read, path: &Path) -> io::Result<()> {
     let mut file = File::create_new(path)?;
     let mut piece = vec![0; HOLE.len()];
     let mut offset = 0;
+    let mut ends_with_hole = false;
     loop {
         let size = content.read(&mut piece)?;
         if size == 0 {
-            return file.set_len(offset);
+            return if ends_with_hole {
+                file.set_len(offset)
+            } else {
+                Ok(())
+            };
         }
         offset += size as u64;
-        if piece[..size] == HOLE[..size] {
+        ends_with_hole = piece[..size] == HOLE[..size];
+        if ends_with_hole {
             file.seek(SeekFrom::Start(offset))?;
         } else {
             file.write_all(&piece[..size])?;
@@ -454,6 +460,15 @@ mod tests {
         ] {
             let archive = archive(&[&[old], entries].concat());
             assert!(extracted(&*archive).is_err(), "{}", entries[entries.len() - 1].0);
+        }
+    }
+
+    #[test]
+    fn zeros_are_kept_at_each_place_of_a_file() {
+        let zeros = "\0".repeat(2 * HOLE.len());
+        for content in [format!("{zeros}x"), format!("x{zeros}"), zeros, String::new()] {
+            let top = extracted(&*archive(&[("a/new", Regular, &content)])).unwrap();
+            assert!(fs::read_to_string(top.path().join("to/a/new")).unwrap() == content);
         }
     }
 

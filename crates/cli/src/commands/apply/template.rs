@@ -50,13 +50,12 @@ impl Manifest {
         }
     }
 
-    /// Compares the manifest with the stored template.
+    /// Compares the manifest with the stored template. Also returns the node's warnings about it.
     pub(super) async fn plan<'a>(
         mut self,
         client: &'a Client,
         cluster: &Cluster,
-        findings: &mut Findings,
-    ) -> anyhow::Result<Plan<'a>> {
+    ) -> anyhow::Result<(Plan<'a>, Vec<String>)> {
         let stored = match client.template(&self.name).await {
             Err(error) if error.code() == Some(Code::TemplateNotFound) => None,
             found => Some(found?),
@@ -69,9 +68,6 @@ impl Manifest {
         }
         let dry_run = true;
         let wanted = self.store(client, dry_run).await?;
-        for warning in &wanted.warnings {
-            findings.warn(warning.as_str(), &self.name);
-        }
 
         let old = stored.as_ref().map(comparable).transpose()?;
         let changes = plan::difference("", old.as_ref(), Some(&comparable(&wanted)?));
@@ -80,10 +76,11 @@ impl Manifest {
             let users = wanted.manifest.spec.allowed_users.iter().flatten();
             changes.extend(cluster.admissions("spec.allowedUsers", users));
         }
-        Ok(Plan::new(stored.is_none(), changes, async move {
+        let plan = Plan::new(stored.is_none(), changes, async move {
             let dry_run = false;
             self.store(client, dry_run).await.map(drop)
-        }))
+        });
+        Ok((plan, wanted.warnings))
     }
 
     /// Replaces the URL or path of the icon by its image. Removes it and returns the error if that fails.
