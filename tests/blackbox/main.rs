@@ -16,6 +16,7 @@ mod agent_serve;
 mod apply;
 mod architecture;
 mod audit;
+mod backup_download;
 mod bad_days;
 mod catalogue;
 mod cli;

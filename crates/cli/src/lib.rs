@@ -51,10 +51,10 @@ const USAGE: u8 = 2;
 /// Exit code after Ctrl-C, as in a shell.
 const INTERRUPTED: u8 = 130;
 
-/// Ctrl-C has ended a wait. The text says what goes on without this program.
+/// Ctrl-C has ended a command. The text says what has become of its work.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct Interrupted(String);
+pub struct Interrupted(pub String);
 
 /// Runs the command line of this process. `run_added` runs the commands that the caller has added to the tree, and returns
 /// `None` for all others.

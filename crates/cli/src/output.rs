@@ -212,7 +212,7 @@ fn table(columns: &[&str], rows: impl Iterator<Item = Vec<String>>) -> io::Resul
         // A gap would shift the later columns for `awk` and `cut`.
         let cells: Vec<_> = row
             .iter()
-            .map(|cell| printable(if cell.is_empty() { "-" } else { cell }))
+            .map(|cell| printable(if cell.trim().is_empty() { "-" } else { cell }))
             .collect();
         writeln!(table, "{}", cells.join("\t").trim_end())?;
     }
@@ -371,11 +371,11 @@ mod tests {
 
     #[test]
     fn columns_are_aligned_by_their_width_on_the_screen() {
-        let rows = [["日本語", "", "a\tb "], ["x", "long", ""]].map(|row| row.map(str::to_owned).to_vec());
+        let rows = [["日本語", "", " "], ["x", "long", "a\tb "]].map(|row| row.map(str::to_owned).to_vec());
         let table = table(&["NAME", "A", "B"], rows.into_iter()).unwrap();
         assert_eq!(
             String::from_utf8(table).unwrap(),
-            "NAME    A     B\n日本語  -     a b\nx       long  -\n"
+            "NAME    A     B\n日本語  -     -\nx       long  a b\n"
         );
     }
 

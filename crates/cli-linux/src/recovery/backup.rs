@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::StreamExt as _;
+use regent_cli::Interrupted;
 use regent_client::{Client, Consistency};
 use regent_server::recovery::encryption::{self, ReadError};
 use regent_server::recovery::{RecoveryKey, SnapshotError, Summary};
@@ -15,6 +16,7 @@ use serde::Serialize;
 use super::{ContentRecord, describe, parent, print};
 use crate::input;
 use crate::output::{self, Format};
+use crate::shutdown_signals::ShutdownSignals;
 use crate::usage_error::UsageError;
 
 /// A download fails after this time without data.
@@ -63,6 +65,16 @@ pub(crate) async fn run(client: &Client, args: BackupArgs, format: Format) -> an
         ))
         .into());
     }
+    // Without a handler, a signal would leave the temporary file behind.
+    let mut signals = ShutdownSignals::new()?;
+    tokio::select! {
+        created = create(&client, output, format) => created,
+        () = signals.received() => Err(Interrupted("interrupted; no file was created".to_owned()).into()),
+    }
+}
+
+/// Downloads a backup into a new file, and describes it.
+async fn create(client: &Client, output: &Path, format: Format) -> anyhow::Result<()> {
     let folder = parent(output);
     // Temporary files are readable by their owner only, which the password hashes in a backup require.
     let mut temporary = tempfile::Builder::new()
@@ -74,11 +86,11 @@ pub(crate) async fn run(client: &Client, args: BackupArgs, format: Format) -> an
     let key = encryption::new_key();
     let (received, mut copy) = io::pipe()?;
     let verified = tokio::task::spawn_blocking({
-        let path = temporary.path().to_owned();
+        let path = output.to_owned();
         let key = key.clone();
         move || verify(&path, received, &key)
     });
-    let size = download(&client, Some(&key), &mut [&mut temporary, &mut copy], output).await?;
+    let size = download(client, Some(&key), &mut [&mut temporary, &mut copy], output).await?;
     drop(copy);
     temporary.as_file().sync_all().with_context(write_failed)?;
     let info = verified.await??;
@@ -90,7 +102,7 @@ pub(crate) async fn run(client: &Client, args: BackupArgs, format: Format) -> an
         .and_then(|folder| folder.sync_all())
         .with_context(write_failed)?;
     let record = BackupRecord {
-        file: output.clone(),
+        file: output.to_owned(),
         bytes: size,
         content: info.as_ref().map(ContentRecord::new),
     };
@@ -116,7 +128,13 @@ async fn download(
             format!("received no data for {DOWNLOAD_IDLE_TIMEOUT:?}; the backup is incomplete")
         })?;
         let Some(chunk) = next else { break };
-        let chunk = chunk.context("the download was interrupted; the backup is incomplete")?;
+        // The error of the client would add advice about a cluster that was never reached.
+        let chunk = chunk.map_err(|error| {
+            let cause = anyhow::Error::new(error).root_cause().to_string();
+            anyhow::anyhow!(
+                "the download was interrupted ({cause}), so the backup is incomplete; repeat this command"
+            )
+        })?;
         for file in &mut *files {
             file.write_all(&chunk).with_context(write_failed)?;
         }
@@ -137,7 +155,7 @@ fn verify(path: &Path, mut input: impl Read, key: &RecoveryKey) -> anyhow::Resul
         Ok(backup) => Ok(Some(backup.state.summary())),
         // Its checksums are right. A scheduled backup must not fail because the cluster was upgraded first.
         Err(ReadError::Content(SnapshotError::Level(_))) => Ok(None),
-        Err(error) => Err(error).context("the downloaded backup is incomplete; no file was created"),
+        Err(error) => Err(error).context("no file was created; repeat this command"),
     }
 }
 
