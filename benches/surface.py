@@ -308,7 +308,7 @@ def main() -> None:
             ratio = max(offered) / min(offered)
             cells = ["" if median is None else f"{median:.1f}" for median in medians]
             verdict = f"{ratio:.1f}" if ratio <= GOAL else f"**{ratio:.1f}**"
-            print(f"| {name} | {' | '.join(cells)} | {verdict} |", flush=True)
+            print(f"| {name} | {' | '.join(cells)} | {verdict if len(offered) > 1 else ''} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -41,8 +41,6 @@ MAX_SHORT_REQUESTS = 64
 MAX_CACHED_URLS = 256
 # The most records that a node returns in one page.
 PAGE_SIZE = 1000
-# A download goes on by this much while its reader writes to a disk.
-DOWNLOAD_BUFFER_BYTES = 1 << 20
 
 T = TypeVar("T")
 Kind = Literal["read", "write", "once"]
@@ -196,20 +194,15 @@ class Transport:
             raise errors._from_response(self.urls[node], response.status, content) from None
 
     async def open(
-        self, node: int, method: str, target: str, timeout: float | None, headers: Mapping[str, str], **more: Any
+        self, node: int, method: str, target: str, timeout: float | None, headers: Mapping[str, str], **body: Any
     ) -> aiohttp.ClientResponse:
         """Returns a successful response before its body is read."""
         async with self._exchange(node, timeout):
             url, http = _url(self.urls[node], target), (await self._pool()).http
-            return await http.request(method, url, headers={**self._headers, **headers}, **self._options(node), **more)
+            return await http.request(method, url, headers={**self._headers, **headers}, **self._options(node), **body)
 
     async def download(self, target: str, headers: Mapping[str, str] | None = None) -> aiohttp.ClientResponse:
-        return await self.retry(
-            lambda node: self.open(
-                node, "GET", target, OPEN_TIMEOUT, headers or {}, read_bufsize=DOWNLOAD_BUFFER_BYTES
-            ),
-            "read",
-        )
+        return await self.retry(lambda node: self.open(node, "GET", target, OPEN_TIMEOUT, headers or {}), "read")
 
     async def websocket(self, target: str, kind: Literal["read", "once"], silence: float | None) -> WebSocket:
         return await self.retry(lambda node: self.open_websocket(node, target, OPEN_TIMEOUT, silence), kind)
