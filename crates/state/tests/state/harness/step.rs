@@ -44,8 +44,9 @@ struct Step<'a> {
 
 impl<'a> Step<'a> {
     fn parse(line: &'a str) -> Self {
-        let (values, mut words): (Vec<_>, Vec<_>) =
-            line.split_whitespace().partition(|part| part.contains('='));
+        // Without optimisation, `split_whitespace` takes half of the time of a step with a large payload.
+        let parts = line.trim().split(' ').filter(|part| !part.is_empty());
+        let (values, mut words): (Vec<_>, Vec<_>) = parts.partition(|part| part.contains('='));
         assert!(!words.is_empty(), "a step needs a word: {line}");
         let word = words.remove(0);
         let values = values
