@@ -1,4 +1,4 @@
-//! `regent cluster backup` with a scripted node whose download fails.
+//! `regent cluster backup` after a failed download from a scripted node.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -8,7 +8,7 @@ use regent_harness::{regent_command, send};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-/// More than a pipe holds, so that the download outlasts a verification that fails at once.
+/// More than a pipe holds, so the download must continue after the verification has failed.
 const SENT_BYTES: usize = 1 << 20;
 
 struct Download {

@@ -51,7 +51,7 @@ const USAGE: u8 = 2;
 /// Exit code after Ctrl-C, as in a shell.
 const INTERRUPTED: u8 = 130;
 
-/// Ctrl-C has ended a command. The text says what has become of its work.
+/// A signal has interrupted a command. The text describes the state of its work.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Interrupted(pub String);

@@ -39,7 +39,7 @@ use self::plan::{Action, Change, Plan};
 use self::resource::{Entry, Id, Kind, Resource};
 use crate::output::{self, Format};
 
-/// Number of templates that are compared at once. Each takes two requests.
+/// Number of templates that are compared concurrently. Each takes two requests.
 const CONCURRENT_TEMPLATES: usize = 8;
 
 const HELP: &str = "\
