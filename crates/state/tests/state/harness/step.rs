@@ -72,11 +72,9 @@ impl<'a> Step<'a> {
     }
 
     fn text(&self, name: &str, default: &str) -> String {
-        self.values
-            .get(name)
-            .copied()
-            .unwrap_or(default)
-            .replace('_', " ")
+        // Without optimisation, `replace` is many times slower for a large payload.
+        let words: Vec<_> = self.raw(name).unwrap_or(default).split('_').collect();
+        words.join(" ")
     }
 
     fn raw(&self, name: &str) -> Option<&'a str> {

@@ -141,15 +141,16 @@ impl World {
             leadership: self.leadership,
             at: self.now,
         };
-        let before = self.state.clone();
+        self.log
+            .push((meta, request.encode(self.state.feature_level()).unwrap()));
+        // While a clone exists, each change copies parts of its tables.
+        let before = (!self.is_unchecked).then(|| self.state.clone());
         let applied = self.state.apply(&meta, &request);
         let revision = self.state.revision();
-        self.log
-            .push((meta, request.encode(before.feature_level()).unwrap()));
         self.outcomes.push(applied.clone());
-        if self.is_unchecked {
+        let Some(before) = before else {
             return (revision, applied);
-        }
+        };
         self.state
             .check()
             .unwrap_or_else(|e| panic!("after {request:?}: {e}"));
@@ -227,5 +228,5 @@ pub(crate) fn decode(chunks: &[Vec<u8>]) -> State {
 }
 
 pub(crate) fn bytes(state: &State) -> Vec<u8> {
-    state.encode_chunks().flatten().collect()
+    state.encode_chunks().collect::<Vec<_>>().concat()
 }
