@@ -47,7 +47,7 @@ jobs:
     name: Build and test the files
     needs: laptop
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 300
     permissions:
       contents: read
     steps:
