@@ -20,13 +20,13 @@ def entry(name: str, kind: bytes = FILE, link: str = "", data: bytes = b"", size
     return info.tobuf(tarfile.GNU_FORMAT) + data + bytes(-len(data) % 512)
 
 
-async def store(archive: bytes, target: Path) -> None:
+async def store(archive: bytes, target: Path, max_bytes: int = 1 << 20) -> None:
     source = io.BytesIO(archive)
 
     async def read() -> bytes:
         return source.read(700)
 
-    await extract(Reader(read, 1 << 20), target, 200)
+    await extract(Reader(read, max_bytes), target, 200)
 
 
 TOP = entry("d", FOLDER)
@@ -94,3 +94,10 @@ async def test_only_a_complete_file_replaces_a_regular_file(tmp_path: Path) -> N
     assert (tmp_path / "f").read_text() == "old"
     await store(archive, tmp_path / "f")
     assert (tmp_path / "f").read_text() == "new"
+
+
+async def test_long_runs_of_zeros_become_holes(tmp_path: Path) -> None:
+    data = bytes(4 << 20) + b"middle" + bytes(4 << 20)
+    await store(entry("f", data=data) + END, tmp_path / "f", max_bytes=16 << 20)
+    assert (tmp_path / "f").read_bytes() == data
+    assert (tmp_path / "f").stat().st_blocks * 512 < 2 << 20

@@ -30,6 +30,8 @@ MAX_DEPTH = 128
 # Names stay in memory until the end, so longer ones count as several entries.
 NAME_CHARS_PER_ENTRY = 512
 END = bytes(2 * BLOCK)
+# A chunk of only zeros becomes a hole, so that a sparse file stays small.
+HOLE = bytes(CHUNK_BYTES)
 
 
 class Reader:
@@ -183,6 +185,8 @@ async def _store(archive: Reader, entry: tarfile.TarInfo, path: str) -> None:
         async for chunk in archive.content(entry):
             if entry.size < MIN_THREAD_BYTES:
                 file.write(chunk)
+            elif HOLE.startswith(chunk):
+                file.truncate(file.seek(len(chunk), os.SEEK_CUR))
             else:
                 await asyncio.to_thread(file.write, chunk)
 
