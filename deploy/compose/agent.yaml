@@ -10,7 +10,7 @@ version: "3.8"
 
 services:
   agent:
-    image: ${REGENT_IMAGE:-regent:0.1.0}
+    image: ${REGENT_IMAGE:-regent:0.2.0}
     restart: unless-stopped
     read_only: true
     cap_drop: [ALL]

@@ -12,7 +12,7 @@ services:
     profiles: [lost]
 
   node-4:
-    image: ${REGENT_IMAGE:-regent:0.1.0}
+    image: ${REGENT_IMAGE:-regent:0.2.0}
     restart: unless-stopped
     read_only: true
     cap_drop: [ALL]

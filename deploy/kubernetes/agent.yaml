@@ -145,7 +145,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: agent
-          image: regent:0.1.0
+          image: regent:0.2.0
           args:
             - agent
             - run

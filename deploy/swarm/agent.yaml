@@ -14,7 +14,7 @@ version: "3.8"
 services:
   # Access to the engine's socket is equivalent to root, so label a machine that runs no node.
   agent:
-    image: ${REGENT_IMAGE:-regent:0.1.0}
+    image: ${REGENT_IMAGE:-regent:0.2.0}
     command: [agent, run]
     user: "65532:${DOCKER_GROUP:-999}"
     env_file: agent.env

@@ -14,7 +14,7 @@ services:
       replicas: 0
 
   node-4:
-    image: ${REGENT_IMAGE:-regent:0.1.0}
+    image: ${REGENT_IMAGE:-regent:0.2.0}
     command: [server]
     env_file: nodes.env
     environment:

@@ -20,7 +20,7 @@ x-first-start: &first-start
 x-own: &own {uid: "65532", gid: "65532", mode: 0400}
 
 x-node: &node
-  image: ${REGENT_IMAGE:-regent:0.1.0}
+  image: ${REGENT_IMAGE:-regent:0.2.0}
   command: [server]
   env_file: nodes.env
   read_only: true

@@ -7,7 +7,7 @@ use regent_harness::docker::Engine;
 use crate::engines::deployment::{cluster_folder, deploy, wait_until_serving};
 
 /// Image name that the files in `deploy/` use.
-pub(crate) const TAG: &str = "regent:0.1.0";
+pub(crate) const TAG: &str = "regent:0.2.0";
 
 /// Builds the image from the tested binary and its shared libraries. Releases contain a static binary.
 pub(crate) fn build(host: &str) {

@@ -132,13 +132,11 @@ def install(node, version):
 
 
 def share_deb(network, version, packages):
-    """Gives all machines the deb and its program. The old deb gets a lower version, because commits can share theirs."""
+    """Gives all machines the deb and its program."""
     files = network.folder / version
-    suffix = "~former" if version == "old" else ""
     shell(f"""
-        dpkg-deb --raw-extract {packages}/regent_*_$(dpkg --print-architecture).deb {files}
-        sed -i 's/^Version: .*/&{suffix}/' {files}/DEBIAN/control
-        dpkg-deb -Znone --build {files} {network.shared}/{version}.deb
+        cp {packages}/regent_*_$(dpkg --print-architecture).deb {network.shared}/{version}.deb
+        dpkg-deb --extract {network.shared}/{version}.deb {files}
         mv {files}/usr/bin/regent {network.shared}/{version}""")
 
 
