@@ -238,11 +238,13 @@ impl Machine {
     }
 
     fn restore(&self) {
-        self.stdout(&format!(
+        let printed = self.stdout(&format!(
             "cluster restore old.backup --recovery-key-file recovery-key --data node --node-id 1 --peer {} --http https://{} \
              --keep-tokens --old-cluster-is-dead",
             self.peer, self.http
         ));
+        // Regression: the printed command failed, because it named no CA.
+        assert!(printed.contains(" --ca-file "), "{printed}");
     }
 
     /// Starts the node and the agent, and waits until the agent is online.

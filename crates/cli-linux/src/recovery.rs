@@ -139,8 +139,10 @@ pub(crate) async fn restore(args: RestoreArgs, format: Format) -> anyhow::Result
     print(format, &record, || {
         print_new_cluster(&founded, &founder, args.new.keep_tokens, Some(&token_file))?;
         output::line(CHECK_ACCOUNTS)?;
+        let uses_tls = founder.http.starts_with("https://");
+        let ca_file = if uses_tls { " --ca-file ca.pem" } else { "" };
         output::line(format!(
-            "    REGENT_TOKEN=\"$(cat '{}')\" regent cluster confirm-accounts --url {}",
+            "    REGENT_TOKEN=\"$(cat '{}')\" regent cluster confirm-accounts --url {}{ca_file}",
             token_file.display(),
             founder.http
         ))
@@ -247,7 +249,7 @@ fn print_new_cluster(
         ))?;
     }
     output::line(format!(
-        "start the node with: regent server --node-id {} --data {} --members {}={} ...",
+        "start the node with its former settings, and with these: --node-id {} --data {} --members {}={}",
         founder.node,
         founder.data.display(),
         founder.node,

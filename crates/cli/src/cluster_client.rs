@@ -223,6 +223,9 @@ pub fn with_hint(error: anyhow::Error) -> anyhow::Error {
             "the node runs an older version, or its URL has a wrong path: upgrade all nodes first, or correct the URL",
         );
     }
+    if code == Some(regent_types::Code::MethodNotAllowed) {
+        return error.context("the node runs an older version: upgrade all nodes first");
+    }
     let unauthenticated = code == Some(regent_types::Code::Unauthenticated);
     match api_token() {
         _ if !unauthenticated => with_connection_hint(error),

@@ -95,8 +95,9 @@ def upgrade(day, load, work):
     leader = next(member["http"] for member in status["members"] if member["id"] == status["leader"])
     first, second, last = sorted(day.nodes, key=lambda node: node.url == leader)
 
+    as_admin = f"REGENT_TOKEN={first.run('regent token create --user admin --permanent')} regent"
     # A request that needs the new feature level.
-    set_budget = f"REGENT_TOKEN={first.run('regent token create --user admin --permanent')} regent cluster budget 2Gi"
+    set_budget = f"{as_admin} cluster budget 2Gi"
 
     def step(word, node, version):
         print(f"   {version} on {node.name}")
@@ -110,6 +111,7 @@ def upgrade(day, load, work):
         f"{set_budget} --url {first.url} --ca-file ca.pem", f"an older version or are down: node {status['leader']}"
     )
     laptop.fails(f"{set_budget} --url {last.url} --ca-file ca.pem", "older version")
+    laptop.fails(f"{as_admin} cluster default-quota --cpu 2 --url {last.url} --ca-file ca.pem", "older version")
     laptop.run("regent home snapshot workspace mixed")
     step("backwards", second, "old")
     step("forwards", second, "new")
