@@ -79,9 +79,10 @@ spec:
         - -c
         - *prepare
         - |
-          # The chat would fill a third of the window, and needs an account elsewhere.
+          # The chat would fill a third of the window, and needs an account elsewhere. Extensions ignore --disable-telemetry.
           settings=.local/share/code-server/User/settings.json
-          [ -e $settings ] || echo '{"chat.disableAIFeatures": true}' | install -D -m 644 /dev/stdin $settings || true
+          [ -e $settings ] || echo '{"chat.disableAIFeatures": true, "telemetry.telemetryLevel": "off"}' |
+            install -D -m 644 /dev/stdin $settings || true
           # By default, the package of conda-forge keeps extensions in its own folder, which all users share.
           # A tab can reconnect for a day, which is longer than a pause lasts.
           exec code-server --auth none --socket "$run/http" --disable-telemetry --disable-update-check \

@@ -74,16 +74,16 @@ async fn jupyterlab_runs_code_in_its_kernel() {
     run_cell(&browser, "/lab/tree/test.ipynb").await;
 }
 
-/// Lets code-server run a task when it opens, and show Markdown as a preview. Typing would race with views that take the focus.
-const PROJECT: &str = r#"user=.local/share/code-server/User; mkdir -p $user .vscode
-    echo '{"task.allowAutomaticTasks": "on", "workbench.startupEditor": "none",
-        "workbench.editorAssociations": {"*.md": "vscode.markdown.preview.editor"}}' > $user/settings.json
-    echo '{"version": "2.0.0", "tasks": [{"label": "a", "type": "shell",
-        "command": "code-server --install-extension $PWD/mine.vsix > log 2>&1; expr 6 + 36 > answer",
-        "runOptions": {"runOn": "folderOpen"}}]}' > .vscode/tasks.json
+/// Lets code-server open a terminal that runs a command, and show Markdown as a preview. Typing would race with views that take the
+/// focus, and code-server skips an automatic task that it has not found within 10 s.
+const PROJECT: &str = r#"mkdir -p .vscode
+    echo '{"workbench.startupEditor": "terminal",
+        "workbench.editorAssociations": {"*.md": "vscode.markdown.preview.editor"}}' > .vscode/settings.json
+    echo '[ "$TERM_PROGRAM" != vscode ] ||
+        { code-server --install-extension ~/mine.vsix > ~/log 2>&1; expr 6 + 36 > ~/answer; }' >> .bashrc
     echo '**Hello**' > README.md"#;
 
-/// Packs an extension, which the task installs. It writes a file when it is activated.
+/// Packs an extension, which that command installs. It writes a file when it is activated.
 const EXTENSION: &str = r#"mkdir extension
     echo '{"name": "mine", "publisher": "me", "version": "1.0.0", "engines": {"vscode": "^1.0.0"}, "main": "main.js",
         "activationEvents": ["*"]}' > extension/package.json
@@ -93,7 +93,7 @@ const EXTENSION: &str = r#"mkdir extension
 /// Previews need a service worker. Its scope is below `/`, so sessions allow it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a browser: tests/suites/run.sh streams"]
-async fn code_server_runs_a_task_and_shows_a_preview() {
+async fn code_server_runs_a_shell_and_shows_a_preview() {
     require_programs(&BROWSER);
     require_programs(&["code-server"]);
     require_sandbox();
@@ -111,17 +111,17 @@ async fn code_server_runs_a_task_and_shows_a_preview() {
     let browser = Browser::start(&[]).await;
     let url = dev.cli_output(&["session", "open", session.as_str(), "--port", "editor"]);
     browser.open_program(url.trim(), ".monaco-workbench").await;
-    let preview = "return document.querySelector('iframe.webview.ready') !== null
-        || document.querySelector('.explorer-item[aria-label*=README]').click()";
-    holds(&browser, preview).await;
-    let worker = "return navigator.serviceWorker.getRegistrations().then(all => all.some(one => one.active))";
-    holds(&browser, worker).await;
     eventually("the file from the terminal", || async {
         (exec("cat answer") == "42\n").then_some(())
     })
     .await;
     let log = exec("cat log");
     assert!(log.contains("successfully installed"), "{log}");
+    let preview = "return document.querySelector('iframe.webview.ready') !== null
+        || document.querySelector('.explorer-item[aria-label*=README]').click()";
+    holds(&browser, preview).await;
+    let worker = "return navigator.serviceWorker.getRegistrations().then(all => all.some(one => one.active))";
+    holds(&browser, worker).await;
     let frames = ["#program", "iframe.webview.ready", "#active-frame"];
     eventually("the preview", async || {
         browser
