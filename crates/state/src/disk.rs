@@ -28,12 +28,24 @@ impl Disk {
         self.room().saturating_sub(self.reserve())
     }
 
-    /// Returns true if the log should get this measurement instead of an earlier one. Each is an entry, so the spare space must
-    /// have changed by an eighth, and by a thousandth of the disk.
+    /// Returns true if the log should get this measurement instead of an earlier one.
     pub fn replaces(&self, recorded: Option<Self>) -> bool {
         let Some(recorded) = recorded.filter(|recorded| recorded.size == self.size) else {
             return true;
         };
-        self.free.abs_diff(recorded.free) > (recorded.spare() / 8).max(self.size / 1_000)
+        self.free.abs_diff(recorded.free) > recorded.unreported_change()
+    }
+
+    /// Returns the fullest disk for which the log can still have this measurement.
+    pub(crate) fn at_worst(self) -> Self {
+        Self {
+            free: self.free.saturating_sub(self.unreported_change()),
+            ..self
+        }
+    }
+
+    /// Each report is a log entry, so the spare space must have changed by an eighth, and by a thousandth of the disk.
+    fn unreported_change(&self) -> u64 {
+        (self.spare() / 8).max(self.size / 1_000)
     }
 }

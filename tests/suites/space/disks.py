@@ -5,9 +5,18 @@ The agent, the store and the log of each machine share one disk.
 
 import shutil
 
-from homes import CHECKSUMS, MIB, assert_saves_go_on, create_homes, problem_codes, shorten_host_timeout, start_cluster
+from homes import (
+    CHECKSUMS,
+    MIB,
+    Home,
+    assert_saves_go_on,
+    create_homes,
+    problem_codes,
+    shorten_host_timeout,
+    start_cluster,
+)
 from machines import eventually, shell
-from machines.cluster import assert_healthy, replace, wait_for
+from machines.cluster import assert_healthy, join_command, replace, wait_for
 from stores import assert_cheap, folders, verify
 
 DISK_SIZE = "400M"
@@ -45,6 +54,23 @@ def fuller_disks_end_the_tolerance(network):
     overfill_disks(nodes)
     assert_saves_go_on(homes)
     eventually(nodes[0].fails, "regent cluster status --check", "no room for its homes")
+
+
+def saves_without_room_go_to_a_new_machine(network):
+    """Regression: second copies stayed with a store that had room for each, but not for all. So did a first save."""
+    first, small, large = network.boot(), network.boot(store_size="100M"), network.boot()
+    first.run("regent init")
+    homes = create_homes([first], 4, HOME_MEBIBYTES)
+    small.run(join_command(first))
+    eventually(small.run, "journalctl --unit regent --grep 'the store is full'")
+    late = Home([first, small], "late", first)
+    late.write("fixed", "head -c 50M /dev/urandom")
+    first.fails("regent home snapshot late refused", "no room")
+
+    large.run(join_command(first))
+    eventually(late.snapshot)
+    eventually(assert_healthy, first, small, large)
+    verify(folders([first, small, large]), [*homes, late])
 
 
 def rotation_waits_for_room(network):

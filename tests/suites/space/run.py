@@ -16,6 +16,7 @@ cases.main(
     forks.forks_in_folders_survive_faults,
     forks.forks_in_a_bucket_survive_faults,
     forks.shared_file_is_mended_under_each_name,
+    disks.saves_without_room_go_to_a_new_machine,
     disks.rotation_waits_for_room,
     disks.fuller_disks_end_the_tolerance,
     disks.rescue_stores_only_the_changes,

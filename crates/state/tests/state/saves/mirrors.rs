@@ -32,6 +32,49 @@ fn store_that_moves_to_the_same_machine_gets_a_successor() {
     assert_eq!(tolerance(&world), Some(1));
 }
 
+/// Regression: the second copy stayed with a store whose room others had taken, although a new machine was empty.
+#[test]
+fn copy_without_room_goes_to_another_store() {
+    // The log's figure for the second disk is just enough, so the real one may not be.
+    for free in ["2500Mi", "3100Mi"] {
+        let mut world = start();
+        run(&mut world, "store 1 machine=m1; work a periodic stored=1Gi");
+        run(
+            &mut world,
+            "admit 2; store 2 machine=m2 free=5Gi size=10Gi; review-repositories",
+        );
+        run(
+            &mut world,
+            &format!("store 2 machine=m2 free={free} size=10Gi; review-repositories"),
+        );
+        assert_eq!(stores(&world), "store-1 store-2");
+
+        run(
+            &mut world,
+            "admit 3; store 3 machine=m3 free=9Gi size=10Gi; review-repositories",
+        );
+        assert_eq!(stores(&world), "store-1 store-2 store-3", "{free}");
+        // If both copies succeed after all, one is deleted.
+        assert_eq!(repair(&mut world).split(' ').count(), 2);
+        assert_eq!(tolerance(&world), Some(1));
+    }
+}
+
+#[test]
+fn copy_with_room_stays_in_its_store() {
+    let mut world = start();
+    run(&mut world, "store 1 machine=m1; work a periodic stored=1Gi");
+    run(
+        &mut world,
+        "admit 2; store 2 machine=m2 free=4Gi size=10Gi; review-repositories",
+    );
+    run(
+        &mut world,
+        "admit 3; store 3 machine=m3 free=9Gi size=10Gi; review-repositories",
+    );
+    assert_eq!(stores(&world), "store-1 store-2");
+}
+
 #[test]
 fn bucket_takes_over_from_folders() {
     let mut world = mirrored();
@@ -86,6 +129,11 @@ pub(super) fn repair(world: &mut World) -> String {
             }
         }
     }
+    stores(world)
+}
+
+/// Returns the stores of all repositories.
+fn stores(world: &World) -> String {
     let stores = world
         .state
         .repositories()

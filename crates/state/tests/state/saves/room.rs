@@ -1,7 +1,8 @@
 //! Rules for quotas, rotations and the exceptions of the failure tolerance.
 
-use regent_state::record::{Disk, Saves};
+use regent_state::record::{Disk, Repository, Saves};
 use regent_state::{Coverage, Rekeying};
+use regent_types::StoreId;
 
 use super::mirrors::{mirrored, repair, tolerance};
 use super::moves::{run, saves, start};
@@ -105,6 +106,49 @@ fn failed_upload_causes_no_fork() {
     assert_eq!(world.state.repositories().len(), 1);
 }
 
+/// Regression: a first save stayed with the stores that had refused it, although a new machine had room.
+#[test]
+fn first_save_goes_to_a_store_with_more_room() {
+    // The first upload of another home, and a fork.
+    for (steps, agent) in [
+        (
+            "create t command=c2 template=demo home=second agent=b; obey b",
+            "b",
+        ),
+        ("work a periodic stored=8Mi used=1Mi", "a"),
+    ] {
+        let mut world = start();
+        run(&mut world, steps);
+        run(
+            &mut world,
+            &format!("store 1 machine=m1 free=1Gi size=10Gi full; work {agent} periodic error=full"),
+        );
+        let waiting = without_saves(&world);
+        run(&mut world, &format!("work {agent} periodic error=full"));
+        assert_eq!(without_saves(&world), waiting);
+
+        run(&mut world, "admit 2; store 2 machine=m2 free=9Gi size=10Gi");
+        repair(&mut world);
+        run(&mut world, &format!("work {agent} periodic error=timeout"));
+        let moved = without_saves(&world);
+        assert!(
+            moved.mirrors.contains_key(&"store-2".parse::<StoreId>().unwrap()),
+            "{steps}"
+        );
+
+        // Its own files do not make it leave again.
+        run(
+            &mut world,
+            &format!(
+                "work {agent} periodic stored=6Gi error=timeout; store 2 machine=m2 free=3Gi size=10Gi; \
+                 admit 3; store 3 machine=m3 free=9Gi size=10Gi; admit 4; store 4 machine=m4 free=9Gi size=10Gi; \
+                 work {agent} periodic error=timeout"
+            ),
+        );
+        assert_eq!(without_saves(&world).id, moved.id);
+    }
+}
+
 /// Regression: after a reboot during a fork, the tolerance stayed 0 on a disk that still took all other saves.
 #[test]
 fn missed_fork_needs_only_the_room_for_new_changes() {
@@ -129,6 +173,13 @@ fn with_second_home() -> World {
         "create t command=c2 template=demo home=second agent=b; obey b; work b periodic",
     );
     world
+}
+
+/// Returns the repository that waits for its first save.
+fn without_saves(world: &World) -> Repository {
+    let mut all = world.state.repositories().values();
+    let found = all.find(|one| one.head.saves == 0 && one.delete_at.is_none());
+    Repository::clone(found.unwrap())
 }
 
 fn homes(world: &World) -> [&Saves; 2] {

@@ -79,9 +79,14 @@ impl State {
         if self.stores_with(repository, repository.head.saves).is_empty() {
             return false;
         }
-        // The retry of a first save reuses the files that it has uploaded.
+        // The retry of a first save reuses the files that it has uploaded, unless a new repository would have more room.
         if repository.head.saves == 0 {
-            return repository.base.is_none() || repository.base.as_ref() == self.base_for(saves, agent);
+            let stores = match &repository.base {
+                None => self.store_map(self.now()).choose_new(id),
+                Some(save) if Some(save) == self.base_for(saves, agent) => self.stores_of_fork(save),
+                Some(_) => return false,
+            };
+            return !self.has_more_room_in(&stores, repository);
         }
         let latest = saves.history.latest.as_ref();
         if latest.is_some_and(|save| save.repository != *id) {
@@ -165,6 +170,21 @@ impl State {
         })
     }
 
+    /// Returns the stores for a repository that begins with this save: those of its base.
+    fn stores_of_fork(&self, save: &Save) -> Vec<&StoreId> {
+        let Some(base) = self.repository(&save.repository) else {
+            return Vec::new();
+        };
+        let mut stores = self.store_map(self.now()).choose(base);
+        stores.retain(|store| base.mirrors.contains_key(*store));
+        // The stores that should have the base may not have got it yet.
+        let whole = self.stores_with(base, save.number);
+        if !whole.iter().any(|store| stores.contains(&&store.id)) {
+            stores = whole.iter().map(|store| &store.id).collect();
+        }
+        stores
+    }
+
     /// Returns the save with which a new repository of this agent can begin.
     fn base_for<'a>(&self, saves: &'a Saves, agent: &AgentId) -> Option<&'a Save> {
         let save = match saves.old_copies.get(agent) {
@@ -245,16 +265,9 @@ fn series_of_upload(txn: &Txn<'_>, saves: &Saves, is_rescue: bool) -> String {
     }
 }
 
-/// Gives a fork the stores of its base. The shared files keep the time of their next check.
+/// Returns the mirrors of a fork. The shared files keep the time of their next check.
 fn mirrors_of_fork(txn: &Txn<'_>, base: &Repository, save: &Save) -> BTreeMap<StoreId, Mirror> {
-    let state = txn.state();
-    let mut stores = state.store_map(txn.now().0).choose(base);
-    stores.retain(|store| base.mirrors.contains_key(*store));
-    // The stores that should have the base may not have got it yet.
-    let whole = state.stores_with(base, save.number);
-    if !whole.iter().any(|store| stores.contains(&&store.id)) {
-        stores = whole.iter().map(|store| &store.id).collect();
-    }
+    let stores = txn.state().stores_of_fork(save);
     let mirror_in = |store: &StoreId| Mirror {
         check_at: base.mirrors[store].check_at,
         ..mirrors::empty(txn)

@@ -162,6 +162,9 @@ impl<'a> StoreMap<'a> {
             .copied()
             .partition(|store| repository.mirrors.contains_key(*store));
         candidates.retain(|store| self.can_keep(store, repository));
+        let without_room: Vec<_> = candidates
+            .extract_if(.., |store| self.may_wait_for_room(store, repository))
+            .collect();
 
         // Usually the mirrors can stay. Other stores are ranked only if they cannot, because that visits the related repositories.
         let are_enough = self.spread(&candidates) > Protection::OneMachine
@@ -174,8 +177,9 @@ impl<'a> StoreMap<'a> {
         if !are_enough {
             self.rank(&mut candidates, &repository.id);
         }
-        // Prefer undamaged mirrors, then mirrors with more saves.
+        // Prefer undamaged mirrors, then mirrors with more saves. A copy that waits for room gives way to any other store.
         candidates.sort_by_key(|store| Reverse(progress(store)));
+        candidates.extend(without_room);
         self.pick(candidates)
     }
 

@@ -15,9 +15,9 @@ use std::collections::BTreeMap;
 use regent_types::StoreId;
 
 use super::placement::StoreMap;
-use super::record::Repository;
+use super::record::{Mirror, Repository};
 use crate::faults::{self, HomeFault};
-use crate::record::{Agent, Disk, Saves};
+use crate::record::{Agent, Disk, Saves, Store};
 use crate::state::State;
 
 /// Homes that one machine writes.
@@ -105,16 +105,20 @@ impl State {
         disk
     }
 
-    /// Returns the bytes that a save can add to a repository, or `None` if there is no limit. The stores that are full miss the
-    /// save, so they do not count unless all are.
+    /// Returns the bytes that a save can add to a repository, or `None` if there is no limit.
     pub(crate) fn room_in(&self, repository: &Repository) -> Option<u64> {
-        let stores = self.stores_with(repository, repository.head.saves);
-        let mut with_room = stores.iter().filter(|store| !store.is_full).peekable();
-        if with_room.peek().is_none() {
-            return Some(0);
-        }
-        let in_stores = with_room.filter_map(|store| Some(store.disk?.room()));
-        in_stores.chain(self.store_quota_left(repository.payer)).min()
+        let in_stores = room_in_all(self.stores_with(repository, repository.head.saves));
+        let quota = self.store_quota_left(repository.payer);
+        in_stores.into_iter().chain(quota).min()
+    }
+
+    /// Returns true if the first save of a repository would have more room in these stores than in its own.
+    pub(super) fn has_more_room_in(&self, stores: &[&StoreId], repository: &Repository) -> bool {
+        let Some(own) = room_in_all(self.stores_with(repository, 0)) else {
+            return false;
+        };
+        let other = room_in_all(stores.iter().filter_map(|id| self.online_store(id)));
+        other.is_none_or(|other| other > own.saturating_add(repository.size.own()))
     }
 
     /// Returns true if each store that takes the saves of a repository has room only for new changes.
@@ -152,6 +156,16 @@ impl StoreMap<'_> {
         needed.saturating_add(self.returning_bytes()) <= disk.spare()
     }
 
+    /// Returns true if the node of a new mirror may refuse to begin its copy. Others can have taken the room since it was added.
+    pub(super) fn may_wait_for_room(&self, store: &StoreId, repository: &Repository) -> bool {
+        let is_new = |mirror: &Mirror| !mirror.is_damaged && mirror.head.saves == 0;
+        if repository.head.saves == 0 || !repository.mirrors.get(store).is_some_and(is_new) {
+            return false;
+        }
+        let disk = self.state.online_store(store).and_then(|online| online.disk);
+        !self.has_room_for_mirror(repository, store, disk.map(Disk::at_worst))
+    }
+
     /// Returns the share of each store in the homes that are moving, or whose agent is offline.
     fn returning_bytes(&self) -> u64 {
         *self.returning_bytes.get_or_init(|| {
@@ -164,6 +178,16 @@ impl StoreMap<'_> {
             bytes.div_ceil(state.online_stores().count().max(1) as u64)
         })
     }
+}
+
+/// Returns the bytes that a save can add to these stores, or `None` if there is no limit. Those that are full miss the save, so
+/// they do not count unless all are.
+fn room_in_all<'a>(stores: impl IntoIterator<Item = &'a Store>) -> Option<u64> {
+    let mut with_room = stores.into_iter().filter(|store| !store.is_full).peekable();
+    if with_room.peek().is_none() {
+        return Some(0);
+    }
+    with_room.filter_map(|store| Some(store.disk?.room())).min()
 }
 
 fn machine_of(agent: &Agent) -> Option<&str> {
