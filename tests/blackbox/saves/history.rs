@@ -111,6 +111,26 @@ async fn saved_files_are_copied_into_a_session() {
     assert_eq!(shell(&dev, "s", "cat file other a/b all/a/b"), "one\n".repeat(4));
 }
 
+/// Regression: the copy failed with "the archive is empty".
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "variation"]
+async fn save_of_an_empty_home_is_used_like_any_other() {
+    let dev = start(json!({ "command": ["sleep", "1000"] })).await;
+    create(&dev);
+    shell(&dev, "s", "find . -mindepth 1 -delete");
+    run(&dev, "home snapshot work empty");
+    assert_eq!(run(&dev, "home ls work@empty -o name"), "");
+
+    run(&dev, &format!("home cp work@empty {}/copy", dev.path().display()));
+    assert_eq!(on_host(&dev, "find copy -type d -empty"), "copy\n");
+    run(&dev, "home cp work@empty:. s:copy");
+    assert_eq!(shell(&dev, "s", "find copy -type d -empty"), "copy\n");
+
+    run(&dev, "session delete s --wait");
+    run(&dev, "home revert work empty");
+    assert_eq!(exported(&dev, "work", "ls -A"), "");
+}
+
 /// Regression: the export of a save without a large sparse file exited with 0.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "variation"]

@@ -46,6 +46,23 @@ fn copy_keeps_names_and_bytes_around_holes() {
 }
 
 #[test]
+fn empty_archive_is_an_empty_folder_only_if_contents_were_asked_for() {
+    let top = tempfile::tempdir().unwrap();
+    fs::write(top.path().join("file"), "kept").unwrap();
+    let copy = |source, name| {
+        let path = local_path(top.path().join(name).to_str().unwrap());
+        unpack(&*empty_files(&[]), &Destination::new(&path, source, false)?)
+    };
+    assert!(copy("named", "new").is_err());
+    assert!(copy(".", "file").is_err());
+    assert_eq!(fs::read_dir(top.path()).unwrap().count(), 1);
+    assert_eq!(fs::read_to_string(top.path().join("file")).unwrap(), "kept");
+
+    copy(".", "new").unwrap();
+    assert_eq!(fs::read_dir(top.path().join("new")).unwrap().count(), 0);
+}
+
+#[test]
 fn special_names_are_refused_only_on_windows() {
     for name in [
         r"..\x",

@@ -187,7 +187,18 @@ pub(super) fn unpack(mut reader: impl Read, destination: &Destination) -> anyhow
             "data follows the end of the archive; it is damaged, or consists of several archives"
         ));
     }
-    ensure!(!is_empty || destination.name.is_none(), "the archive is empty");
+    if is_empty && destination.name.is_some() {
+        // The archive of a save has no entry for the home itself.
+        ensure!(destination.source.is_none(), "the archive is empty");
+        let relative = destination.relative(Path::new("."), EntryType::Directory)?;
+        let failed = || format!("cannot copy to {}", destination.folder.join(&relative).display());
+        if let Some(staged) = staging
+            .locate(&relative, EntryType::Directory)
+            .with_context(failed)?
+        {
+            create_folder(&staged).with_context(failed)?;
+        }
+    }
     staging.commit()
 }
 
