@@ -200,7 +200,7 @@ class Bench:
 
 
 def run(regent: str, folder: Path, part: float, agents: int) -> None:
-    with DevCluster.start(regent, folder) as cluster:
+    with DevCluster.start(regent, folder, *overload.SERVER_TIMEOUTS) as cluster:
         bench = Bench(regent, cluster)
         bench.log_one_command()
         cluster.api("PUT", "secrets/load", {"value": text(60_000)})

@@ -35,6 +35,8 @@ SECONDS = 20
 # Number of writers that keeps the leader busy without a queue.
 MODEST_WRITERS = 256
 TEXT, CLOSE = 1, 8
+# The default of a node. That of `regent dev` asks each agent for a heartbeat every second.
+SERVER_TIMEOUTS = ("--stale-after", "30s")
 
 
 class Connection:
@@ -211,7 +213,7 @@ def main() -> None:
     prepare_for_many_clients()
     with tempfile.TemporaryDirectory() as temporary:
         if arguments.agents:
-            with DevCluster.start(arguments.regent, Path(temporary) / "agents") as cluster:
+            with DevCluster.start(arguments.regent, Path(temporary) / "agents", *SERVER_TIMEOUTS) as cluster:
                 asyncio.run(reconnect(cluster, asyncio.run(register_all(cluster, arguments.agents))))
         if arguments.writers:
             folder = Path(temporary) / "writers"
