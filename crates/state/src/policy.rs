@@ -1,7 +1,7 @@
 //! All permissions: for writes, reads, lists, events and streams.
 //!
 //! Writes are authorized when they are evaluated. So a revoked token cannot change anything, even through a node that has
-//! not applied the revocation yet. `docs/reference/security.md` has the resulting table, which a test compares with the API.
+//! not applied the revocation yet. `docs/reference/permissions.md` has the resulting table, which a test compares with the API.
 
 use std::collections::BTreeSet;
 
