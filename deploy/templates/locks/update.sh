@@ -28,8 +28,8 @@ pathlib.Path(f"{name}.txt").write_text("".join(lines))
 END
 }
 
-lock_pypi selkies 2.1.0 3.10
-lock_pypi jupyterlab 4.7.0 3.11
-lock_pypi py-rattler 0.30.0 3.10
+lock_pypi selkies 2.3.3 3.10
+lock_pypi jupyterlab 4.7.1 3.11
+lock_pypi py-rattler 0.30.2 3.10
 lock_conda code-server 4.114.0 linux-64
 lock_conda micromamba 2.9.0 linux-64 linux-aarch64

@@ -92,16 +92,11 @@ async function transferFiles(tab) {
   await until('the upload', async () => (await inside('browser', 'cat Downloads/März.txt')) === 'uploaded');
 
   await click('Download Files');
-  const link = program(tab).frameLocator('iframe').getByRole('link', { name: 'report.csv' }).first();
-  const [download] = await Promise.all([tab.waitForEvent('download'), link.click()]);
+  const files = program(tab).getByRole('dialog');
+  const button = files.locator('button:has-text("report.csv") ~ button');
+  const [download] = await Promise.all([tab.waitForEvent('download'), button.click()]);
   assert.equal(readFileSync(await download.path(), 'utf8'), 'a,b');
-  await program(tab).locator('.files-modal-close').click();
-  // The message about the upload can stay, and would cover the star.
-  await program(tab)
-    .locator('.notification-close-button')
-    .evaluateAll((buttons) => {
-      for (const button of buttons) button.click();
-    });
+  await files.getByRole('button', { name: 'Close' }).click();
   await program(tab).locator('.toggle-handle').click();
 }
 
