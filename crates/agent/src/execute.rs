@@ -22,11 +22,12 @@ pub mod journal;
 pub mod lease_check;
 pub mod recovery;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use regent_types::cidr::Cidr;
 use regent_types::frame::{CommandFrame, MISSING_PROGRAMS};
 use regent_types::template::Network;
@@ -97,6 +98,8 @@ pub struct Executor {
     runtime: Arc<dyn Runtime>,
     pub(crate) fence: Fence,
     journal: Journal,
+    /// Runs in the journal that this process has begun.
+    own_runs: Arc<Mutex<BTreeSet<RunKey>>>,
     pub(crate) disk: Arc<Disk>,
     lease_check: LeaseCheck,
     logs: SessionLogs,
@@ -139,6 +142,7 @@ impl Executor {
             runtime,
             fence,
             journal,
+            own_runs: Arc::default(),
             lease_check,
             host_lease: None,
             saves: None,
@@ -179,6 +183,8 @@ impl Executor {
         for entry in loaded.entries {
             let outcome = match entry.outcome {
                 Some(outcome) => outcome,
+                // The action still runs or has failed. Its session may be in the list while its rollback removes it.
+                None if self.own_runs.lock().contains(&entry.key) => continue,
                 None => match recovery::resolve(&entry.intent, found) {
                     Some(outcome) => {
                         tracing::info!(command = %entry.key.command, run = entry.key.run, action = entry.intent.action, "action had completed before the agent was interrupted");
@@ -312,6 +318,7 @@ impl Executor {
 
     /// Deletes the journal entry of a run in the background.
     pub fn forget(&self, key: RunKey) {
+        self.own_runs.lock().remove(&key);
         let journal = self.journal.clone();
         tokio::task::spawn_blocking(move || {
             if let Err(error) = journal.forget(&key) {
@@ -387,6 +394,7 @@ impl Executor {
         intent: Intent,
         requires_intent: bool,
     ) -> Result<Option<Outcome>, ExecutorError> {
+        self.own_runs.lock().insert(key.clone());
         let fence = self.fence.clone();
         let journal = self.journal.clone();
         let lease_check = self.lease_check.clone();

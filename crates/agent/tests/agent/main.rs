@@ -727,3 +727,33 @@ async fn failure_under_an_old_leadership_is_not_recorded() {
         .unwrap();
     assert_eq!(entry.outcome, None, "the newer leader must determine the outcome");
 }
+
+/// Regression: a replica that led again took its own failing start for completed, so a session without a container counted as running.
+#[tokio::test]
+async fn takeover_does_not_complete_an_action_of_its_own_process() {
+    let (data, runtime) = (tempfile::tempdir().unwrap(), FakeRuntime::new());
+    let id = AgentId::new("dev").unwrap();
+    let executor = Executor::open(id, runtime.clone(), data.path(), LeaseCheck::unlimited()).unwrap();
+    let execute = |token| {
+        let executor = executor.clone();
+        tokio::spawn(async move { executor.execute(&start_command("one", "slow-fail", token)).await })
+    };
+    let first = execute(8);
+    with_timeout("the start", async {
+        while runtime.starts.load(Ordering::SeqCst) == 0 {
+            tokio::task::yield_now().await;
+        }
+    })
+    .await;
+    runtime.put("slow-fail", ObservedState::Running);
+    assert_eq!(executor.take_over(FencingToken(9)).await.unwrap().outcomes, []);
+
+    runtime.permits.add_permits(2);
+    with_timeout("its end", first).await.unwrap();
+    // A list can be older than the end of the rollback.
+    assert_eq!(executor.take_over(FencingToken(10)).await.unwrap().outcomes, []);
+
+    let repeated = with_timeout("the redelivery", execute(10)).await.unwrap();
+    assert!(matches!(repeated, Outcome::Failed { .. }), "{repeated:?}");
+    assert_eq!(runtime.starts.load(Ordering::SeqCst), 2);
+}
