@@ -187,9 +187,9 @@ pub(super) fn unpack(mut reader: impl Read, destination: &Destination) -> anyhow
             "data follows the end of the archive; it is damaged, or consists of several archives"
         ));
     }
-    if is_empty && destination.name.is_some() {
-        // The archive of a save has no entry for the home itself.
-        ensure!(destination.source.is_none(), "the archive is empty");
+    ensure!(!is_empty || destination.source.is_none(), "the archive is empty");
+    // The archive of a save has no entry for the home itself.
+    if destination.source.is_none() && destination.name.is_some() {
         let relative = destination.relative(Path::new("."), EntryType::Directory)?;
         let failed = || format!("cannot copy to {}", destination.folder.join(&relative).display());
         if let Some(staged) = staging
@@ -197,6 +197,11 @@ pub(super) fn unpack(mut reader: impl Read, destination: &Destination) -> anyhow
             .with_context(failed)?
         {
             create_folder(&staged).with_context(failed)?;
+            // Only the mode of a home keeps other users from its files. An entry for the folder overrides this.
+            #[cfg(unix)]
+            if destination.umask.is_some() {
+                os::set_mode(&staged, 0o700).with_context(failed)?;
+            }
         }
     }
     staging.commit()
@@ -525,6 +530,23 @@ mod tests {
             entries.map(|(name, ..)| path(name).metadata().unwrap().mode() & 0o777),
             [0o700, 0o700, 0o750, 0o750]
         );
+    }
+
+    /// Other users of a laptop could read the copy of a home.
+    #[test]
+    fn new_folder_of_a_download_is_private_unless_the_archive_has_its_mode() {
+        let file = ("file", Regular, "x");
+        for (entries, mode) in [(&[file][..], 0o700), (&[("./", Directory, ""), file], 0o755)] {
+            let top = tempfile::tempdir().unwrap();
+            let new = top.path().join("new");
+            let destination = Destination {
+                umask: Some(0o022),
+                ..Destination::new(new.to_str().unwrap(), ".", false).unwrap()
+            };
+            unpack(&*archive(entries), &destination).unwrap();
+            assert_eq!(new.metadata().unwrap().mode() & 0o777, mode);
+            assert_eq!(fs::read(new.join("file")).unwrap(), b"x");
+        }
     }
 
     /// A session could choose the folder of a second copy to `link/`.
