@@ -7,8 +7,8 @@ use super::programs::start;
 use super::{EVENT_TIMEOUT, GRACE, Rule, Target, Violation, name, newest};
 use regent_runtime::RuntimeError;
 
-/// Keeps 4 MiB in a variable, and uses all the CPU that it gets. Its children end quickly, so only their parent knows their time.
-const LOAD: &str = "sleep 1000 & sleep 1000 & x=a; for i in 1 2 3 4 5 6 7 8 9 10 11; do x=$x$x$x$x; done
+/// Keeps 16 MiB in a variable, and uses all the CPU that it gets. Its children end quickly, so only their parent knows their time.
+const LOAD: &str = "sleep 1000 & sleep 1000 & x=a; for i in 1 2 3 4 5 6 7 8 9 10 11 12; do x=$x$x$x$x; done
     while :; do (i=0; while [ $i -lt 2000 ]; do i=$((i + 1)); done); done";
 
 pub(super) async fn usage(target: &dyn Target) -> Result<(), Violation> {
@@ -19,7 +19,7 @@ pub(super) async fn usage(target: &dyn Target) -> Result<(), Violation> {
     let missing = |error: &RuntimeError| matches!(error, RuntimeError::NotFound { .. });
     let measured = runtime.usage(&idle.session, idle.start_id).await;
     rule.refused("usage of a missing session", measured, missing)?;
-    // The kernel charges the cache of shared programs to the session that reads them first. That can be as much as the load.
+    // The kernel charges the cache of shared programs to the session that reads them first, which can be the idle one. The load exceeds that.
     rule.ok(runtime.start(&busy).await)?;
     rule.ok(runtime.start(&idle).await)?;
     let load = start(rule, &*runtime, &busy, &["sh", "-c", LOAD], false).await?;
