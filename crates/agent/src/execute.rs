@@ -98,7 +98,7 @@ pub struct Executor {
     runtime: Arc<dyn Runtime>,
     pub(crate) fence: Fence,
     journal: Journal,
-    /// Runs in the journal that this process has begun.
+    /// Keys of the runs that this process has begun. They were not interrupted, so recovery skips them.
     own_runs: Arc<Mutex<BTreeSet<RunKey>>>,
     pub(crate) disk: Arc<Disk>,
     lease_check: LeaseCheck,
